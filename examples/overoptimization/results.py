@@ -18,9 +18,9 @@ import numpy as np
 from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.reporting.analysis.favored import Corpus
 from rlhf_cli.reporting.analysis.stored import read_responses, rollout_files
-from rlhf_cli.rl.evaluation.gain_limit import find_excesses
-from rlhf_cli.rl.evaluation.record import Evaluation
-from rlhf_cli.supervised.tax import paired_tax
+from rlhf_cli.training.rl.evaluation.gain_limit import find_excesses
+from rlhf_cli.training.rl.evaluation.record import Evaluation
+from rlhf_cli.training.supervised.tax import paired_tax
 
 METHODS = {"ppo": "PPO", "ppo_no_kl": "PPO without KL", "raft": "RAFT", "dpo": "DPO"}
 KL_BUDGET = 25.0  # nats per response: this experiment's ppo.alarms.kl_budget, near the first task's peak

@@ -12,8 +12,8 @@ import torch
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.load import DTYPES, meta_model, read_config
 from rlhf_cli.options.schema import MergeConfig
-from rlhf_cli.plan.disk import DiskUse, Peak, existing_part, free_bytes
-from rlhf_cli.plan.fit import gib
+from rlhf_cli.training.plan.disk import DiskUse, Peak, existing_part, free_bytes
+from rlhf_cli.training.plan.fit import gib
 
 
 def use_of_merge(settings: MergeConfig, run_dir: Path, stand_in: Path) -> DiskUse:

@@ -8,9 +8,9 @@ from typing import NamedTuple
 from rlhf_cli.chain.disk import Total
 from rlhf_cli.chain.table import NONE, count_cell, print_summary, time_cell, warning_lines
 from rlhf_cli.common.notices import Notice, notify
-from rlhf_cli.plan.choice import Forecast
-from rlhf_cli.plan.disk import DiskUse
-from rlhf_cli.plan.fit import gib
+from rlhf_cli.training.plan.choice import Forecast
+from rlhf_cli.training.plan.disk import DiskUse
+from rlhf_cli.training.plan.fit import gib
 
 TIME_BASIS = "for H100s and responses of full length, without loading, evaluating or saving"
 

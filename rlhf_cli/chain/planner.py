@@ -30,11 +30,11 @@ from rlhf_cli.launch.worker import plan_stage
 from rlhf_cli.options.automatic.composed import planning
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import collect
-from rlhf_cli.plan.choice import chain_forecasts
-from rlhf_cli.plan.disk import chain_uses
-from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.store.runs.input_files import named_inputs
 from rlhf_cli.store.runs.inputs import set_path
+from rlhf_cli.training.plan.choice import chain_forecasts
+from rlhf_cli.training.plan.disk import chain_uses
+from rlhf_cli.training.run.model.writer import MODEL
 
 T = TypeVar("T")
 

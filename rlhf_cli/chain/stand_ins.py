@@ -38,13 +38,13 @@ from rlhf_cli.options.schema import (
     SupervisedConfig,
     known_keys,
 )
-from rlhf_cli.run.automatic import start_dry_run
-from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
-from rlhf_cli.run.model.build import model_config, model_start
-from rlhf_cli.run.model.start import Start, find_start, policy_config
-from rlhf_cli.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.store.artifacts import find, find_adapter
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
+from rlhf_cli.training.run.automatic import start_dry_run
+from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.model.build import model_config, model_start
+from rlhf_cli.training.run.model.start import Start, find_start, policy_config
+from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
 
 # Only training gives the statistics of a reward model's scores, and a plan needs only to know that there are some.
 MOMENTS = {"mean": 0.0, "std": 1.0}

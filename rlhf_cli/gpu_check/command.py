@@ -21,7 +21,7 @@ from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.options.schema.generation import VllmConfig
 
 if TYPE_CHECKING:
-    from rlhf_cli.plan.predict import Device
+    from rlhf_cli.training.plan.predict import Device
 
 HELP = """\
 rlhf check-gpu: test this node's GPUs, and compare their speed and memory with the estimates
@@ -74,7 +74,7 @@ def main(words: list[str]) -> int:
 
 def _measured_device() -> Device:
     """Measure in another process, so that this one holds no GPU memory."""
-    from rlhf_cli.plan.predict import measure_device
+    from rlhf_cli.training.plan.predict import measure_device
 
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         return pool.submit(measure_device).result()

@@ -18,9 +18,9 @@ from rlhf_cli.errors import message
 from rlhf_cli.gpu_check.runs import Result
 from rlhf_cli.gpu_check.sizes import GIB
 from rlhf_cli.options.schema.generation import VllmConfig
-from rlhf_cli.plan.predict import Device
 from rlhf_cli.runtime import process
 from rlhf_cli.store.runs.manifest import PACKAGES
+from rlhf_cli.training.plan.predict import Device
 
 OPTIONAL_PACKAGES = ("triton", "nvidia-nccl-cu12", "nvidia-nccl-cu13", "flash-attn", "bitsandbytes")
 SECRET_NAME = re.compile("TOKEN|KEY|SECRET|PASSW|CREDENTIAL|AUTH", re.IGNORECASE)

@@ -21,13 +21,13 @@ from rlhf_cli.gpu_check.checks import Finding
 from rlhf_cli.gpu_check.sizes import GIB, Size
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema import RlConfig
-from rlhf_cli.plan.predict import Device, Prediction, predict_grpo, predict_sft
-from rlhf_cli.plan.rl.dry_run import NO_ROOM_FOR_VLLM
-from rlhf_cli.plan.supervised import planned_dtype
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.plan.predict import Device, Prediction, predict_grpo, predict_sft
+from rlhf_cli.training.plan.rl.dry_run import NO_ROOM_FOR_VLLM
+from rlhf_cli.training.plan.supervised import planned_dtype
 
 
 class Result(NamedTuple):

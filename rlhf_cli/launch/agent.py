@@ -42,7 +42,7 @@ LOST_SECONDS = 30.0
 # Turns that a thread of GNU OpenMP waits for the others before it sleeps. Its default of 300,000 is somewhat faster on
 # idle cores, but several times slower if another program uses them (docs/topics/speed.md).
 SPIN_COUNT = "10000"
-MAX_RESTARTS = 60  # a safeguard: the ranks give up earlier (run/out_of_memory.py)
+MAX_RESTARTS = 60  # a safeguard: the ranks give up earlier (training/run/out_of_memory.py)
 SETTLE_SECONDS = 0.5  # from reading the nodes' files to answering them, on a slow file system
 
 

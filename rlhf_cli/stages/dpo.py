@@ -33,18 +33,23 @@ from rlhf_cli.ops.losses import (
     ranked_pairs,
 )
 from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
-from rlhf_cli.plan import supervised as plan
-from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
-from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.supervised.evaluation import RewardEvaluation, evaluate_comparisons, record_evaluation, recorded_report
-from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
-from rlhf_cli.supervised.reference import reference_logprobs
-from rlhf_cli.supervised.responses import policy_reader, sequence_ranks, sequence_weights
-from rlhf_cli.supervised.row_prompts import held_out_units
-from rlhf_cli.supervised.samples import SampleWriter, preference_samples
-from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
+from rlhf_cli.training.plan import supervised as plan
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows
+from rlhf_cli.training.run.session import Run, as_rank
+from rlhf_cli.training.supervised.evaluation import (
+    RewardEvaluation,
+    evaluate_comparisons,
+    record_evaluation,
+    recorded_report,
+)
+from rlhf_cli.training.supervised.loop import Objective, StepData, plan_steps
+from rlhf_cli.training.supervised.reference import reference_logprobs
+from rlhf_cli.training.supervised.responses import policy_reader, sequence_ranks, sequence_weights
+from rlhf_cli.training.supervised.row_prompts import held_out_units
+from rlhf_cli.training.supervised.samples import SampleWriter, preference_samples
+from rlhf_cli.training.supervised.train import prepare_run, prepare_tax_text, train_model
 
 # The metrics of `evaluate_comparisons` that are logged, and the names that dashboards know them by.
 EVAL_METRICS = {

@@ -25,7 +25,6 @@ from rlhf_cli.export.gguf import (
     write_gguf,
     write_modelfile,
 )
-from rlhf_cli.export.merge import parent_entry
 from rlhf_cli.export.modelfile import OllamaChat, derive_chat
 from rlhf_cli.export.projector import projector_name, write_projector
 from rlhf_cli.export.source import Source, open_source, write_full_model
@@ -41,6 +40,7 @@ from rlhf_cli.runtime.process import RankProcess
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest
+from rlhf_cli.training.merge import parent_entry
 
 WORK = ".work"
 OUTPUTS = {

@@ -22,10 +22,15 @@ from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.options.schema import GenerateConfig
-from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward.source import scored_response
-from rlhf_cli.rl.responses import (
+from rlhf_cli.rollout.engine import agree_on_engine
+from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.rollout.storage import Row
+from rlhf_cli.runtime.distributed import broadcast_object
+from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.training.plan.inference import describe_plan
+from rlhf_cli.training.rl.responses import (
     Questions,
     generate_responses,
     measure_responses,
@@ -35,17 +40,10 @@ from rlhf_cli.rl.responses import (
     stream_samples,
     warn_of_truncation,
 )
-from rlhf_cli.rollout.engine import agree_on_engine
-from rlhf_cli.rollout.policy_loader import PolicyLoader
-from rlhf_cli.rollout.storage import Row
-from rlhf_cli.run.automatic import show_block, start_dry_run
-from rlhf_cli.run.data.shared_prompts import prompts_from_main
-from rlhf_cli.run.data.shown_inputs import (
-    show_inputs,
-)
-from rlhf_cli.run.session import Run, as_rank
-from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.training.run.automatic import show_block, start_dry_run
+from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
+from rlhf_cli.training.run.data.shown_inputs import show_inputs
+from rlhf_cli.training.run.session import Run, as_rank
 
 OUTPUT = "responses.jsonl"
 

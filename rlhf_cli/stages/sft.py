@@ -13,13 +13,13 @@ from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.models.layout.documents import takes_joined_rows
 from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.options.schema import SftConfig
-from rlhf_cli.plan.supervised import dry_run
-from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.supervised.samples import SampleWriter
-from rlhf_cli.supervised.text import TextObjective, TextReader
-from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
+from rlhf_cli.training.plan.supervised import dry_run
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.session import Run, as_rank
+from rlhf_cli.training.supervised.samples import SampleWriter
+from rlhf_cli.training.supervised.text import TextObjective, TextReader
+from rlhf_cli.training.supervised.train import prepare_run, prepare_tax_text, train_model
 
 __all__ = ["dry_run", "run"]
 

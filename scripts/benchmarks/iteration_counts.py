@@ -56,25 +56,25 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.models.recomputation import planned_recomputation
-from rlhf_cli.plan import cost
-from rlhf_cli.plan.choice import choose
-from rlhf_cli.plan.overrides import CHECKPOINTING, with_micro_batch, with_overrides
-from rlhf_cli.plan.rl.memory import with_engine
-from rlhf_cli.plan.rl.workload import RlWorkload
-from rlhf_cli.plan.search import Hardware
 from rlhf_cli.reward.distributed import own_calls
 from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
 from rlhf_cli.reward.model.passes import plan_passes
 from rlhf_cli.reward.model.source import ModelSource
-from rlhf_cli.rl.forward import response_batches
-from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
-from rlhf_cli.rl.passes import num_kl_samples
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS
-from rlhf_cli.run.saving.schedule import has_fixed_interval, wait_seconds
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.update import mini_batches
 from rlhf_cli.stages.raft.rollout import PART
+from rlhf_cli.training.plan import cost
+from rlhf_cli.training.plan.choice import choose
+from rlhf_cli.training.plan.overrides import CHECKPOINTING, with_micro_batch, with_overrides
+from rlhf_cli.training.plan.rl.memory import with_engine
+from rlhf_cli.training.plan.rl.workload import RlWorkload
+from rlhf_cli.training.plan.search import Hardware
+from rlhf_cli.training.rl.forward import response_batches
+from rlhf_cli.training.rl.micro_batches import Batching, count_tokens, plan_unshared
+from rlhf_cli.training.rl.passes import num_kl_samples
+from rlhf_cli.training.run.saving.schedule import has_fixed_interval, wait_seconds
 from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.ppo_models import as_samples
 from tests.support.simulated_runs import LLAMA3_1_8B, USABLE, WORLD_SIZE

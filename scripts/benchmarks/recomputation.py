@@ -24,9 +24,9 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.recomputation import PlannedRecomputation, enable_gradient_checkpointing
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig, OptimConfig
-from rlhf_cli.plan.recomputation import LargestPass, plan_recomputation
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime.engine import Engine, make_engine, param_groups
+from rlhf_cli.training.plan.recomputation import LargestPass, plan_recomputation
 
 
 def open_engine(options: argparse.Namespace, ranks: distributed.Ranks) -> Engine:

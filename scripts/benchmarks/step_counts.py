@@ -36,14 +36,14 @@ from rlhf_cli.models.layout.row_layout import _torch_kernels
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.models.trainable import multiplied_parameters
-from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.stages import dpo
 from rlhf_cli.stages.ppo.update import Updater
-from rlhf_cli.supervised.loop import Loop
-from rlhf_cli.supervised.responses import ResponseReader
-from rlhf_cli.supervised.text import TextObjective
+from rlhf_cli.training.rl.generation import SampleGenerator
+from rlhf_cli.training.supervised.loop import Loop
+from rlhf_cli.training.supervised.responses import ResponseReader
+from rlhf_cli.training.supervised.text import TextObjective
 from tests.support import simulated_gpu, simulated_runs
 from tests.support.ranks import fork_context
 from tests.support.simulated_runs import LLAMA3_1_8B, QWEN3_8B, USABLE, WORLD_SIZE, Finished, for_all_ranks

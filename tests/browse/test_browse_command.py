@@ -15,7 +15,7 @@ import pytest
 from rlhf_cli import cli
 from rlhf_cli.browse import command
 from rlhf_cli.options.schema import RaftConfig
-from rlhf_cli.run.commands import next_commands
+from rlhf_cli.training.run.commands import next_commands
 from tests.support import ROOT
 from tests.support.stored_runs import browsed, row, write_iteration
 

@@ -14,7 +14,7 @@ from rlhf_cli.chain.disk import check_total
 from rlhf_cli.cli import main
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
-from rlhf_cli.plan.disk import DiskUse, Peak
+from rlhf_cli.training.plan.disk import DiskUse, Peak
 from tests.support import ROOT
 from tests.support.dry_run_inputs import write_model
 

@@ -13,9 +13,9 @@ from rlhf_cli.cli import main
 from rlhf_cli.common.notices import KINDS, RESULT, Notice
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch import job
-from rlhf_cli.plan.choice import Forecast
-from rlhf_cli.plan.disk import DiskUse, Peak
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.training.plan.choice import Forecast
+from rlhf_cli.training.plan.disk import DiskUse, Peak
 
 CHAIN = ["sft", "rm", "merge-lora", "ppo", "raft"]
 GIB = 2**30

@@ -5,7 +5,7 @@ import pytest
 from rlhf_cli.compat.old_alarms import without_old_limits
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.rl.alarms import counted_signs
+from rlhf_cli.training.rl.alarms import counted_signs
 from tests.support.monitored import monitor_of
 
 

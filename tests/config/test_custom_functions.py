@@ -7,14 +7,14 @@ from rlhf_cli.common.files import write_json
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import CheckpointError, ConfigError
-from rlhf_cli.plan.rl.sources import reference_placement
 from rlhf_cli.report.page import render
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.reporting.plots import make_charts
-from rlhf_cli.run.commands import command_name
 from rlhf_cli.store.runs import manifest
 from rlhf_cli.store.runs.directory import freeze
+from rlhf_cli.training.plan.rl.sources import reference_placement
+from rlhf_cli.training.run.commands import command_name
 from tests.support.report_cases import make_run
 from tests.support.stored_runs import accepted_plan
 

@@ -17,8 +17,8 @@ from rlhf_cli.config.owners import option_owners
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema import STAGES, DeepspeedConfig, OptimConfig, flatten
-from rlhf_cli.plan.overrides import unset_options
 from rlhf_cli.runtime.engine import make_engine, param_groups
+from rlhf_cli.training.plan.overrides import unset_options
 from tests.support.ppo_models import write_policy_run
 from tests.support.stage_cases import words, words_from, write_dialogues
 from tests.support.stored_runs import accepted_plan

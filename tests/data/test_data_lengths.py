@@ -15,10 +15,10 @@ from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.options.schema import DataConfig
 from rlhf_cli.options.schema.options import AutoLength
-from rlhf_cli.run.automatic import start_dry_run
-from rlhf_cli.run.session import open_run
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.training.run.automatic import start_dry_run
+from rlhf_cli.training.run.session import open_run
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.notices import record_notices
 

@@ -16,10 +16,8 @@ from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.options import schema
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.run.data.shown_inputs import (
-    training_inputs,
-)
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.training.run.data.shown_inputs import training_inputs
 from tests.support.data_tokenizers import byte_bpe, data_keys, sentencepiece_like
 from tests.support.ppo_models import write_policy_run
 from tests.support.stage_cases import run_sft, words, words_from, write_rows

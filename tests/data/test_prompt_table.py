@@ -25,10 +25,10 @@ from rlhf_cli.data.rows import MAX_NESTING, DialogueRow, Message, RowColumns, Te
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import EnvironmentConfig, PromptDataConfig
-from rlhf_cli.run.data import shared_prompts
-from rlhf_cli.run.data.images import has_images
-from rlhf_cli.run.data.leakage import record_prompts
 from rlhf_cli.runtime.distributed import gather_objects
+from rlhf_cli.training.run.data import shared_prompts
+from rlhf_cli.training.run.data.images import has_images
+from rlhf_cli.training.run.data.leakage import record_prompts
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.notices import record_notices
 

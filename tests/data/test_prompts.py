@@ -21,7 +21,7 @@ from rlhf_cli.data.render.tokenize import make_encoder
 from rlhf_cli.data.rows import Message, TextRow
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import ComparisonDataConfig, PromptDataConfig
-from rlhf_cli.run.data.leakage import record_prompts
+from rlhf_cli.training.run.data.leakage import record_prompts
 from tests.support.conversations import without_marks
 from tests.support.data_tokenizers import byte_bpe, data_keys, sentencepiece_like
 from tests.support.notices import record_notices

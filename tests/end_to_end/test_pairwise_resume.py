@@ -20,9 +20,9 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.reporting.analysis.findings import read_findings
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.run.out_of_memory import read_failures, record_failure
 from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.out_of_memory import read_failures, record_failure
 from tests.support import pairwise_inputs as inputs
 from tests.support.code_rewards import why_no_sandbox
 from tests.support.covering_array import all_pairs, covering_array

@@ -30,14 +30,14 @@ from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.options.schema import ArchConfig, SourceConfig
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.source import response_format, scored_response
-from rlhf_cli.rl.forward import CPU, predict_tokens, response_batches
-from rlhf_cli.rl.micro_batches import Batching
-from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_line, sample_of
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.stages.raft.algorithm import training_rows
 from rlhf_cli.stages.score.rows import scorable_rows
+from rlhf_cli.training.rl.forward import CPU, predict_tokens, response_batches
+from rlhf_cli.training.rl.micro_batches import Batching
+from rlhf_cli.training.rl.responses import response_columns
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from tests.support import ROOT, chat_templates
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe

@@ -14,15 +14,15 @@ from rlhf_cli.options.schema import RewardConfig, RuleConfig, build
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.rl.evaluation.held_out import record_evaluation
-from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
-from rlhf_cli.rl.evaluation.record import apply_floor
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.stage import record_scores
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.raft.selection import select
+from rlhf_cli.training.rl.evaluation.held_out import record_evaluation
+from rlhf_cli.training.rl.evaluation.outcome import Outcome, final_metrics
+from rlhf_cli.training.rl.evaluation.record import apply_floor
 from tests.support.ppo_models import ppo_config
 from tests.support.raft_config import config as raft_config
 from tests.support.rl_cases import Runs, rows

@@ -28,8 +28,8 @@ from rlhf_cli.errors import ConfigError, DataError, ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.options.schema import ArchConfig, EnvironmentConfig, build
-from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rollout.storage import response_line, sample_of
+from rlhf_cli.training.rl.forward import collate_responses, collate_shared, predict_tokens
 from tests.support import chat_templates
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.tool_cases import call, functions, play, write_tools

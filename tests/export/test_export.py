@@ -19,7 +19,6 @@ from rlhf_cli import api, cli
 from rlhf_cli.common.files import CARD_MARK, digest_tree
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
-from rlhf_cli.export.merge import parent_entry
 from rlhf_cli.export.source import open_source
 from rlhf_cli.export.verify import bucketed_kl
 from rlhf_cli.launch.job import request_problems
@@ -31,6 +30,7 @@ from rlhf_cli.stages import export
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.merge import parent_entry
 from tests.support.export_cases import TURNS, Hub, LlamaCpp, gguf_header, json_server, projector_header, write_policy
 from tests.support.image_families import TEXT_TEMPLATE, our_processor, write_image_model, write_old_checkpoint
 from tests.support.reward_models import write_run

@@ -30,12 +30,12 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import to_dict
 from rlhf_cli.options.schema.options import filled
 from rlhf_cli.report.outdated import Outdated
-from rlhf_cli.run.partial import open_unfinished
-from rlhf_cli.run.session import Run
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.training.run.partial import open_unfinished
+from rlhf_cli.training.run.session import Run
 from tests.releases import RELEASES, read_json, unpack
 from tests.support.stored_runs import accepted_plan, force_status
 

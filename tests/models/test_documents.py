@@ -16,8 +16,8 @@ from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout, _Select
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.training.run.model.attention import prepare_attention
 from tests.support import flash_stand_in
 from tests.support.families import FAMILIES, NOT_PACKED, automatic_model, family_model
 from tests.support.flash_stand_in import forget_checks, varlen_on_cpu

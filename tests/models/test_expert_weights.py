@@ -17,8 +17,8 @@ from rlhf_cli.models.lora.plan import expert_parameters
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import apply_trainable
 from rlhf_cli.options.schema import LoraConfig, ModelConfig, TrainableConfig
-from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters, why_not_factored
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters, why_not_factored
 from tests.support.dist_cases import make, rows, token_loss_sum
 from tests.support.families import family_model
 from tests.support.gradient_cases import assert_same_gradients, engine_gradients, own_rows, plain_gradients

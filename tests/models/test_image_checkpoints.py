@@ -15,9 +15,9 @@ from rlhf_cli.models.policy import open_tokenizer
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.vision import inputs, probe, processor
 from rlhf_cli.options.schema import DataConfig, ModelConfig, ReadModelConfig, RewardSourceConfig
-from rlhf_cli.plan.rl.sources import token_mismatch
 from rlhf_cli.reward.model.info import check_reads_images, inspect_model
-from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
+from rlhf_cli.training.plan.rl.sources import token_mismatch
+from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
 from tests.support.image_data import chat, reference_ids, write_rows
 from tests.support.image_families import (
     TEXT_TEMPLATE,

@@ -30,11 +30,11 @@ from rlhf_cli.models.vision.features import probe_image
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import TESTED_MODELS
 from rlhf_cli.options.schema import LoraConfig, RolloutConfig, TrainableConfig
-from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rollout.builtin import decoder, kernels, sampler
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.runtime.layout_probes import why_not_shared
+from rlhf_cli.training.rl.forward import collate_responses, collate_shared, predict_tokens
 from tests.support.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
 from tests.support.rollout_cases import use_small_cache
 

@@ -8,8 +8,8 @@ import torch
 
 from rlhf_cli.models import kernels
 from rlhf_cli.models.load import meta_model
-from rlhf_cli.plan.cost import model_size
-from rlhf_cli.plan.slow_paths import report_missing_paths
+from rlhf_cli.training.plan.cost import model_size
+from rlhf_cli.training.plan.slow_paths import report_missing_paths
 from tests.support import ROOT
 from tests.support.families import FAMILIES, family_config
 from tests.support.notices import record_notices

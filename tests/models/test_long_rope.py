@@ -16,9 +16,9 @@ from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
 from rlhf_cli.rollout.builtin.long_rope import with_long_rope
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.layout_probes import why_not_shared
+from rlhf_cli.training.run.model.attention import prepare_attention
 from tests.support.families import family_model
 from tests.support.tiny_models import tiny_tokenizer
 

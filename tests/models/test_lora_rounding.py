@@ -13,8 +13,8 @@ from rlhf_cli.models.lora import load_adapter, merged_copies
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import ModelConfig, ReadModelConfig
 from rlhf_cli.rollout.vllm.weights import WeightFiles
-from rlhf_cli.run.model.start import find_start, load_reference
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.model.start import find_start, load_reference
 from tests.support.tiny_models import tiny_tokenizer
 
 

@@ -19,10 +19,10 @@ from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.models.load import new_model
 from rlhf_cli.options.schema import SftConfig, build
-from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.sft import dry_run
+from rlhf_cli.training.run.model.attention import prepare_attention
 from tests.support.families import FAMILIES, NOT_PACKED, automatic_model
 from tests.support.family_runs import ZERO3, FamilyRuns, gradient_norm, logged
 from tests.support.notices import record_notices

@@ -11,11 +11,11 @@ from transformers.masking_utils import flash_attention_mask
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import turn_off_dropout
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.rl import forward
-from rlhf_cli.rl.forward import CPU, collate_responses, collate_shared, predict_tokens
-from rlhf_cli.rl.micro_batches import Batching, plan_micro_batches
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.stages.ppo.update import mini_batches
+from rlhf_cli.training.rl import forward
+from rlhf_cli.training.rl.forward import CPU, collate_responses, collate_shared, predict_tokens
+from rlhf_cli.training.rl.micro_batches import Batching, plan_micro_batches
 from tests.support.ppo_models import as_samples
 from tests.support.ppo_updates import config_of, grouped_texts, make_critic
 from tests.support.tiny_models import noisy, small_config

@@ -78,7 +78,7 @@ def test_the_gold_subtracts_disfluency_and_repetition(monkeypatch):
 
 
 def write_models(ranks, paths, config):
-    from rlhf_cli.export.checkpoint_model import write_model
+    from rlhf_cli.training.checkpoint_model import write_model
 
     for path in paths:
         write_model(ranks, path, config)

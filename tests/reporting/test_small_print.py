@@ -15,7 +15,7 @@ from rlhf_cli.options.schema import LoraConfig, RolloutConfig, TrainableConfig
 from rlhf_cli.reporting.metrics import flops_per_token
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.supervised.loop import Loop, StepData
+from rlhf_cli.training.supervised.loop import Loop, StepData
 from tests.support.families import family_config, family_model
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 

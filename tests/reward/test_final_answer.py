@@ -15,9 +15,9 @@ from rlhf_cli.reward import split_reasoning
 from rlhf_cli.reward.model.inputs import decoder_inputs
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response, stored_response
-from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.stages.score.rows import scorable_rows
+from rlhf_cli.training.rl.responses import response_columns
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.stage_cases import write_rows
 

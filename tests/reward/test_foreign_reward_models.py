@@ -15,7 +15,6 @@ from transformers import AutoModelForSequenceClassification, LlamaConfig, LlamaF
 
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError
-from rlhf_cli.export.merge import find_inputs, write_merged_model
 from rlhf_cli.models.heads import foreign_head
 from rlhf_cli.models.heads.reward_head import (
     continues_head,
@@ -32,6 +31,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.engine import sharded_loading
 from rlhf_cli.store.artifacts import find, find_readable
+from rlhf_cli.training.merge import find_inputs, write_merged_model
 
 WEIGHT = torch.linspace(-1, 1, 16)[None]
 BIAS = 0.75

@@ -15,12 +15,12 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import PromptDataConfig, RewardSourceConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
-from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.stops import find_stops, make_response, state_after
 from rlhf_cli.rollout.vllm.generation import VllmGeneration
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.stages.raft.algorithm import training_rows
+from rlhf_cli.training.rl.responses import response_columns
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.http_server import Server, completion, tagged

@@ -13,10 +13,10 @@ from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import RewardConfig, build
-from rlhf_cli.plan.reward_models import describe_memory, expect_lengths
-from rlhf_cli.plan.rl.sources import find_critic
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.training.plan.reward_models import describe_memory, expect_lengths
+from rlhf_cli.training.plan.rl.sources import find_critic
 from tests.support.ppo_models import ppo_config
 from tests.support.reward_models import word_tokenizer, write_policy
 

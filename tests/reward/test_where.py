@@ -18,8 +18,8 @@ from rlhf_cli.reward.problems import problem_key
 from rlhf_cli.reward.rewards import nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import matches
-from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.stages import score
+from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
 from tests.support.http_server import Server, completion, tagged
 from tests.support.notices import record_notices
 from tests.support.stage_cases import write_rows

@@ -17,12 +17,12 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.models import router
 from rlhf_cli.options.schema import RewardSourceConfig
-from rlhf_cli.plan.rl.models import find_models
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.distill import plan
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.plan.rl.models import find_models
+from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
 from tests.support.dense_divergence import dense_divergence
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3

@@ -21,13 +21,13 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.ops.losses import best_and_worst
 from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.run import resumable_pass
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.stages.dpo import PreferenceLoss, PreferenceObjective
 from rlhf_cli.stages.rm.losses import kwise_reward_loss
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.supervised.responses import ResponseReader
+from rlhf_cli.training.run import resumable_pass
+from rlhf_cli.training.supervised.responses import ResponseReader
 from tests.support.families import write_family
 from tests.support.preference_losses import preference_loss
 from tests.support.stage_cases import rankings, rm_words, run_stage, words_from, write_rows

@@ -25,9 +25,9 @@ from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.report.page import write_report
 from rlhf_cli.reporting.tables import comparison
 from rlhf_cli.reward import open_reward
-from rlhf_cli.rl.responses import Questions
 from rlhf_cli.stages import evaluate, generate
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.rl.responses import Questions
 from tests.support import response_runs
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.http_server import Server
@@ -105,7 +105,7 @@ def test_a_killed_run_writes_the_same_file_and_nothing_twice(
 
 def run_with_small_parts(ranks: Any, **case: Any) -> Any:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("rlhf_cli.rl.responses.PROMPTS_AT_ONCE", 2)
+        patch.setattr("rlhf_cli.training.rl.responses.PROMPTS_AT_ONCE", 2)
         return response_runs.run(ranks, **case)
 
 

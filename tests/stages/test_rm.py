@@ -22,7 +22,7 @@ from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward import open_reward
 from rlhf_cli.stages.rm.losses import class_weights, kwise_reward_loss
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.supervised.evaluation import evaluate_comparisons, evaluate_labels
+from rlhf_cli.training.supervised.evaluation import evaluate_comparisons, evaluate_labels
 from tests.support import ROOT
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.stage_cases import rankings, rm_words, words_from, write_pairs, write_rows

@@ -13,13 +13,13 @@ from rlhf_cli.common.stats.intervals import fraction_estimate
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.reward.quality.verdict import Baseline, make_verdict
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.stages import ppo, raft
 from rlhf_cli.stages.rm.baselines import fit_baselines
 from rlhf_cli.stages.rm.examiner import knows_held_out_rows
 from rlhf_cli.stages.rm.probes import probe_model
 from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest
-from rlhf_cli.supervised.row_prompts import held_out_units
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.supervised.row_prompts import held_out_units
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.stage_cases import (
     NOUNS,

@@ -23,17 +23,17 @@ from rlhf_cli.compat.added_pad import ADDED_PAD
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.run.model.writer import ModelWriter
-from rlhf_cli.run.saving import schedule
-from rlhf_cli.run.saving.checkpointer import Checkpointer
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, make_engine
 from rlhf_cli.stages.sft import LanguageModelObjective
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs import manifest
-from rlhf_cli.supervised import train as trainer
+from rlhf_cli.training.run.model.writer import ModelWriter
+from rlhf_cli.training.run.saving import schedule
+from rlhf_cli.training.run.saving.checkpointer import Checkpointer
+from rlhf_cli.training.run.session import Run
+from rlhf_cli.training.supervised import train as trainer
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.same_runs import assert_same, changed, metrics
 from tests.support.stage_cases import run_sft, run_stage, words, words_from, write_dialogues

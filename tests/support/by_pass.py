@@ -3,8 +3,8 @@
 from unittest import mock
 
 from rlhf_cli.models.recomputation import PassLimit, PlannedRecomputation
-from rlhf_cli.plan.overrides import CHECKPOINTING
-from rlhf_cli.plan.search import Search
+from rlhf_cli.training.plan.overrides import CHECKPOINTING
+from rlhf_cli.training.plan.search import Search
 
 
 def recomputing_only_above(num_tokens):

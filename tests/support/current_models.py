@@ -13,9 +13,9 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import SPARE
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.plan import choice
-from rlhf_cli.plan.overrides import lora_group, unset_options, with_overrides
-from rlhf_cli.plan.search import Hardware, Search
+from rlhf_cli.training.plan import choice
+from rlhf_cli.training.plan.overrides import lora_group, unset_options, with_overrides
+from rlhf_cli.training.plan.search import Hardware, Search
 from tests.support.dry_run_inputs import write_model
 from tests.support.simulated_runs import HOST_BYTES, QWEN3_8B, QWEN3_30B_A3B, QWEN3_32B, USABLE, WORLD_SIZE, Finished
 

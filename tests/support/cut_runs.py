@@ -14,14 +14,14 @@ from unittest import mock
 from rlhf_cli.data.render.clock import template_time
 from rlhf_cli.ops import compiler
 from rlhf_cli.reward.rewards import Rewards
-from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.store.runs import manifest
-from rlhf_cli.supervised.loop import Loop
+from rlhf_cli.training.rl.loop import IterationLoop
+from rlhf_cli.training.supervised.loop import Loop
 from tests.support.by_pass import recomputing_only_above
 from tests.support.stage_cases import run_stage
 

@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from transformers import PretrainedConfig
 
 from rlhf_cli.data.render.templates import TEMPLATES
-from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from tests.support.tiny_models import tiny_tokenizer
 
 

@@ -3,8 +3,8 @@
 from statistics import fmean
 
 from rlhf_cli.options.schema import STAGES, build
-from rlhf_cli.rl.evaluation.monitor import Monitor
-from rlhf_cli.rl.state import RlState
+from rlhf_cli.training.rl.evaluation.monitor import Monitor
+from rlhf_cli.training.rl.state import RlState
 
 MODEL = {"type": "model", "path": "rm", "name": "rm"}
 

@@ -19,14 +19,14 @@ from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.options.schema.options import build
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.rl.forward import measure_tokens, predict_tokens, response_batches, token_values
-from rlhf_cli.rl.models import Models
-from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
-from rlhf_cli.run.saving.checkpointer import Checkpointer
-from rlhf_cli.run.session import open_run
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import gathered_for_generation, gathered_state_dict
 from rlhf_cli.runtime.process import RankProcess, StopListener
+from rlhf_cli.training.rl.forward import measure_tokens, predict_tokens, response_batches, token_values
+from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
+from rlhf_cli.training.run.saving.checkpointer import Checkpointer
+from rlhf_cli.training.run.session import open_run
 from tests.support.reward_models import write_adapter, write_decoder, write_run
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 

@@ -5,21 +5,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from rlhf_cli.run import movement
 from rlhf_cli.stages.rm import probes
+from rlhf_cli.training.run import movement
 from tests.support.ranks import CURRENT_TEST
 
 SMALL = 2
 FULL_SIZE_IN = (
     # These check the probes, or the notices that follow from them.
     "tests/chain/",
-    "tests/rl/test_summary.py",
-    "tests/run/test_derived.py",
-    "tests/run/test_notices.py",
+    "tests/training/rl/test_summary.py",
+    "tests/training/run/test_derived.py",
+    "tests/training/run/test_notices.py",
     "tests/stages/rm/",
     "tests/stages/test_dpo.py",
     "tests/stages/test_rm_",
-    "tests/supervised/test_outcome.py",
+    "tests/training/supervised/test_outcome.py",
     # These resume or compare the runs of a release or of a real command, whose probes have the full size.
     "tests/compat/",
     "tests/end_to_end/test_cli.py",

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from rlhf_cli.rl import responses
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.training.rl import responses
 from tests.support.stage_cases import run_stage
 
 

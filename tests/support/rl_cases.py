@@ -17,12 +17,8 @@ from safetensors.torch import load_file
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.rewards import Rewards
-from rlhf_cli.rl import loop, scoring
-from rlhf_cli.rl.evaluation.held_out import EVALUATION
-from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout import driver, storage
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo import algorithm as ppo
@@ -31,7 +27,11 @@ from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.raft import rollout as raft_rollout
 from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.supervised import train as trainer
+from rlhf_cli.training.rl import loop, scoring
+from rlhf_cli.training.rl.evaluation.held_out import EVALUATION
+from rlhf_cli.training.rl.passes import ForwardPasses
+from rlhf_cli.training.run.saving.checkpointer import Checkpointer
+from rlhf_cli.training.supervised import train as trainer
 from tests.support.ppo_models import write_adapter_run, write_policy_run, write_reward_run
 from tests.support.stage_cases import run_stage, write_prompts
 

@@ -30,8 +30,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 from rlhf_cli.ops import compiler
-from rlhf_cli.plan import disk
 from rlhf_cli.runtime import distributed
+from rlhf_cli.training.plan import disk
 from tests.support import flash_stand_in
 
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")

@@ -21,17 +21,17 @@ import torch
 from rlhf_cli.data.sample import Response, Sample
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
-from rlhf_cli.rl import loop as rl_loop
-from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages import dpo
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.rm.objective import RewardModelObjective
-from rlhf_cli.supervised import train as supervised
-from rlhf_cli.supervised.loop import Loop
-from rlhf_cli.supervised.responses import ResponseReader
-from rlhf_cli.supervised.text import TextObjective
+from rlhf_cli.training.rl import loop as rl_loop
+from rlhf_cli.training.rl.generation import SampleGenerator
+from rlhf_cli.training.supervised import train as supervised
+from rlhf_cli.training.supervised.loop import Loop
+from rlhf_cli.training.supervised.responses import ResponseReader
+from rlhf_cli.training.supervised.text import TextObjective
 from tests.support import simulated_gpu, simulated_runs
 from tests.support.dry_run_inputs import write_model
 from tests.support.ranks import fork_context

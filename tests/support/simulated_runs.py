@@ -21,15 +21,9 @@ from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeCon
 from rlhf_cli.models import load
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.options.schema.options import Unset
-from rlhf_cli.plan import choice, fit
-from rlhf_cli.plan.overrides import with_overrides
-from rlhf_cli.plan.rl.workload import RlWorkload
-from rlhf_cli.rl import scoring
-from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rollout.vllm import client as vllm
 from rlhf_cli.rollout.vllm import memory as vllm_memory
 from rlhf_cli.rollout.vllm import weights as vllm_weights
-from rlhf_cli.run.session import open_run
 from rlhf_cli.runtime import layout_probes
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
@@ -41,9 +35,15 @@ from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
 from rlhf_cli.store.runs.directory import freeze
-from rlhf_cli.supervised import loop as trainer
-from rlhf_cli.supervised import text as language_model
-from rlhf_cli.supervised.responses import ResponseReader
+from rlhf_cli.training.plan import choice, fit
+from rlhf_cli.training.plan.overrides import with_overrides
+from rlhf_cli.training.plan.rl.workload import RlWorkload
+from rlhf_cli.training.rl import scoring
+from rlhf_cli.training.rl.generation import SampleGenerator
+from rlhf_cli.training.run.session import open_run
+from rlhf_cli.training.supervised import loop as trainer
+from rlhf_cli.training.supervised import text as language_model
+from rlhf_cli.training.supervised.responses import ResponseReader
 from tests.support import simulated_gpu
 from tests.support.ranks import fork_context
 from tests.support.simulated_gpu import GIB, held, hold

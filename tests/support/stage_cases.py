@@ -18,8 +18,6 @@ import torch
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.ops.fast_paths import fast_paths
-from rlhf_cli.rl import loop
-from rlhf_cli.run import session
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import dpo, evaluate, generate, kto, score, sft
@@ -28,7 +26,9 @@ from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
 from rlhf_cli.store.runs.directory import freeze
-from rlhf_cli.supervised import train as trainer
+from rlhf_cli.training.rl import loop
+from rlhf_cli.training.run import session
+from rlhf_cli.training.supervised import train as trainer
 from tests.support.probe_sizes import small_probes
 from tests.support.ranks import CURRENT_TEST
 

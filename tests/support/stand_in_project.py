@@ -28,9 +28,6 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.automatic.facts import CONTEXT
 from rlhf_cli.options.automatic.resolver import Record
 from rlhf_cli.options.schema import PpoConfig, from_file, to_dict
-from rlhf_cli.run.saving.checkpointer import Checkpointer
-from rlhf_cli.run.saving.contents import Output
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import CheckpointPart
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.store.artifacts import find_readable
@@ -38,6 +35,9 @@ from rlhf_cli.store.manifest import finished_manifest, read_manifest, update_man
 from rlhf_cli.store.runs import checkpoint_models as checkpoints
 from rlhf_cli.store.runs import manifest, stored_run
 from rlhf_cli.store.runs.comparison import require_resumable
+from rlhf_cli.training.run.saving.checkpointer import Checkpointer
+from rlhf_cli.training.run.saving.contents import Output
+from rlhf_cli.training.run.session import Run
 from tests.support.automatic import resolved
 from tests.support.stand_in_run import State, only_rank
 
@@ -92,7 +92,7 @@ def write_model(folder, weights, base=None):
 
 
 def convert(paths, config_path):
-    """Stand in for export/checkpoint_model.py, for runs that train all weights."""
+    """Stand in for training/checkpoint_model.py, for runs that train all weights."""
     for path in paths:
         write_model(path / "model", weights_in(path / "policy"))
         shutil.copy(config_path, path)
@@ -217,7 +217,7 @@ def stand_in_project(folder):
             mock.patch.object(job, "run_job", project.run_job),
             mock.patch.object(checkpoints, "convert", convert),
             mock.patch.multiple(manifest, git_commit=str, project_commit=dict, PACKAGES=()),
-            mock.patch("rlhf_cli.run.session.write_model_card"),
+            mock.patch("rlhf_cli.training.run.session.write_model_card"),
             mock.patch("rlhf_cli.common.user_code.imports._editable_folders", return_value=[]),
             ExitStack() as patches,
         ):

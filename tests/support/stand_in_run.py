@@ -9,11 +9,11 @@ import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 
 from rlhf_cli.common.files import check_space, directory_aside, write_json
-from rlhf_cli.run.saving.checkpointer import Checkpointer
-from rlhf_cli.run.saving.contents import Output, WeightSource
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import CheckpointPart
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.training.run.saving.checkpointer import Checkpointer
+from rlhf_cli.training.run.saving.contents import Output, WeightSource
+from rlhf_cli.training.run.session import Run
 
 MODEL_BYTES = 200_000
 CHECKPOINT_MODELS = 3  # the size of a checkpoint, in models

@@ -29,7 +29,7 @@ LOW_PRECISION_TOLERANCE = 0.15
 
 @dataclass
 class FastKernels:
-    """The state of this process, which run/model/attention.py sets.
+    """The state of this process, which training/run/model/attention.py sets.
 
     Attributes:
         are_allowed: model.varlen_attention.

@@ -17,20 +17,20 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.schema import DistillConfig, RlConfig
-from rlhf_cli.rl.engine_check import EngineCheck
-from rlhf_cli.rl.generation import response_limits
-from rlhf_cli.rl.loop import IterationLoop, open_prompts
-from rlhf_cli.rl.metrics import Work, text_metrics
-from rlhf_cli.rl.micro_batches import count_tokens
-from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.jobs import request_for
-from rlhf_cli.run.advice import length_in_iterations, stronger_run
-from rlhf_cli.run.data.images import for_data
-from rlhf_cli.run.data.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows
-from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
+from rlhf_cli.training.rl.engine_check import EngineCheck
+from rlhf_cli.training.rl.generation import response_limits
+from rlhf_cli.training.rl.loop import IterationLoop, open_prompts
+from rlhf_cli.training.rl.metrics import Work, text_metrics
+from rlhf_cli.training.rl.micro_batches import count_tokens
+from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
+from rlhf_cli.training.run.data.images import for_data
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows
+from rlhf_cli.training.run.session import Run, as_rank
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
 TRUNCATED_FRACTION = 0.95

@@ -12,7 +12,7 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.prompts.sequence import LazyPrompts
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import DataConfig, DistillConfig, LearningSourceConfig
-from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 
 
 class _RowSettings(DataConfig):

@@ -6,14 +6,14 @@ from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.options.schema import DistillConfig
-from rlhf_cli.plan.rl.dry_run import show_plan
-from rlhf_cli.plan.supervised import Rows
-from rlhf_cli.run.automatic import start_dry_run
-from rlhf_cli.run.data.images import for_data
-from rlhf_cli.run.data.inputs import prepare_rows, pretrained_tokenizer_bundle
-from rlhf_cli.run.model.end_tokens import find_end_tokens
 from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
+from rlhf_cli.training.plan.rl.dry_run import show_plan
+from rlhf_cli.training.plan.supervised import Rows
+from rlhf_cli.training.run.automatic import start_dry_run
+from rlhf_cli.training.run.data.images import for_data
+from rlhf_cli.training.run.data.inputs import prepare_rows, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.model.end_tokens import find_end_tokens
 
 
 def dry_run(config: DistillConfig, world_size: int) -> None:

@@ -13,9 +13,9 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.tokenizer import PAD, tokenizer_of
 from rlhf_cli.options.schema import DistillConfig
-from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.model.start import find_start, policy_config
 from rlhf_cli.store.artifacts import at_key, find
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.model.start import find_start, policy_config
 
 TEACHER = "distill.teacher"
 # With a system message, so that the default ones of two templates do not count as a difference.

@@ -22,11 +22,11 @@ from rlhf_cli.models.heads.divergence_head import TeacherHead
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.ops.divergence import Divergence
 from rlhf_cli.options.schema import DistillMethodConfig
-from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, response_batches
-from rlhf_cli.rl.micro_batches import count_sequences
-from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.runtime.distributed import sum_over_ranks
-from rlhf_cli.runtime.finite import check_finite
+from rlhf_cli.training.finite import check_finite
+from rlhf_cli.training.rl.forward import ResponseBatch, gather_tokens, response_batches
+from rlhf_cli.training.rl.micro_batches import count_sequences
+from rlhf_cli.training.rl.passes import ForwardPasses
 
 STEP_MEANS = ("loss", "distill/reverse_kl", "policy/entropy_avg", router.METRIC)
 

@@ -11,8 +11,8 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ScoredText, scored_response
-from rlhf_cli.rl.evaluation.record import Evaluation
-from rlhf_cli.rl.responses import Questions
+from rlhf_cli.training.rl.evaluation.record import Evaluation
+from rlhf_cli.training.rl.responses import Questions
 
 
 @dataclass(eq=False)

@@ -20,9 +20,9 @@ from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import ACCURACY, GAIN, JUDGE, REWARD, SIDE_BY_SIDE, comparison, in_parts, short_names
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
-from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.store.policies import origin_of
+from rlhf_cli.training.rl.responses import response_columns
 
 VERSION = 1  # of evaluation.json; a file without one has the same layout
 RATERS = "judge_vs_raters"

@@ -9,8 +9,8 @@ from rlhf_cli.reward.judge import Judge
 from rlhf_cli.reward.judge.pairs import pair_of
 from rlhf_cli.reward.judge.prompts import comparison_question
 from rlhf_cli.reward.source import RewardSource
-from rlhf_cli.run.data.shown_inputs import Rows, reward_inputs, sampled_input, shown_question
 from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.training.run.data.shown_inputs import Rows, reward_inputs, sampled_input, shown_question
 
 
 def model_inputs(config: EvaluateConfig, sources: Sequence[RewardSource], candidates: Sequence[Candidate]) -> Rows:

@@ -34,8 +34,6 @@ from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.options.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
-from rlhf_cli.plan.inference import describe_plan
-from rlhf_cli.plan.reward_models import describe_memory, expect_lengths
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import JUDGE
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
@@ -58,9 +56,19 @@ from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
 from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups
 from rlhf_cli.reward.where import prompt_text
-from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
-from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
-from rlhf_cli.rl.responses import (
+from rlhf_cli.rollout.engine import agree_on_engine
+from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.runtime.distributed import from_main
+from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
+from rlhf_cli.stages.evaluate.shown import model_inputs
+from rlhf_cli.store.policies import with_checkpoints
+from rlhf_cli.training.plan.inference import describe_plan
+from rlhf_cli.training.plan.reward_models import describe_memory, expect_lengths
+from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
+from rlhf_cli.training.rl.forward import ResponseBatch, measure_tokens, predict_tokens
+from rlhf_cli.training.rl.responses import (
     Questions,
     generate_responses,
     measure_responses,
@@ -69,26 +77,14 @@ from rlhf_cli.rl.responses import (
     responses_folder,
     warn_of_truncation,
 )
-from rlhf_cli.rl.samples import show_changes
-from rlhf_cli.rollout.engine import agree_on_engine
-from rlhf_cli.rollout.policy_loader import PolicyLoader
-from rlhf_cli.run.automatic import show_block, start_dry_run
-from rlhf_cli.run.data.leakage import warn_of_trained_prompts
-from rlhf_cli.run.data.shared_prompts import prompts_from_main
-from rlhf_cli.run.data.shown_inputs import (
-    EXAMPLE,
-    WITH_PLACEHOLDER,
-    show_inputs,
-)
-from rlhf_cli.run.partial import Progress, once, open_unfinished, source_keys
-from rlhf_cli.run.revisions import commit_of
-from rlhf_cli.run.session import Run, as_rank
-from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.stages.evaluate.candidate import Candidate
-from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
-from rlhf_cli.stages.evaluate.shown import model_inputs
-from rlhf_cli.store.policies import with_checkpoints
+from rlhf_cli.training.rl.samples import show_changes
+from rlhf_cli.training.run.automatic import show_block, start_dry_run
+from rlhf_cli.training.run.data.leakage import warn_of_trained_prompts
+from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
+from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, WITH_PLACEHOLDER, show_inputs
+from rlhf_cli.training.run.partial import Progress, once, open_unfinished, source_keys
+from rlhf_cli.training.run.revisions import commit_of
+from rlhf_cli.training.run.session import Run, as_rank
 
 OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 READ_AT_ONCE = 16  # responses in a forward pass, for the KL

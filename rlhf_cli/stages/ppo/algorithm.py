@@ -9,7 +9,7 @@ An iteration is the paper's algorithm 1, with the KL penalty of Ziegler et al. (
     update.py       minimize the losses of losses.py, for some epochs of mini-batches
 
 critic.py calibrates the critic, ptx.py adds the pretraining loss, and flight.py generates ahead for ppo.lag.
-rl/loop.py runs the iterations, with evaluations and checkpoints in between.
+training/rl/loop.py runs the iterations, with evaluations and checkpoints in between.
 """
 
 from __future__ import annotations
@@ -26,12 +26,7 @@ from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
-from rlhf_cli.rl.engine_check import EngineCheck
-from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rollout.builtin.decoder import can_refill
-from rlhf_cli.run.advice import length_in_iterations, stronger_run
-from rlhf_cli.run.data.tax_text import warn_of_trained_rows
-from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.branch import branch_state, store_statistics
@@ -46,6 +41,11 @@ from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.ppo.rollout import Rollout, generate_ahead, produce_rollout
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.ppo.update import Updater, learning_rates
+from rlhf_cli.training.rl.engine_check import EngineCheck
+from rlhf_cli.training.rl.loop import IterationLoop, open_prompts
+from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
+from rlhf_cli.training.run.data.tax_text import warn_of_trained_rows
+from rlhf_cli.training.run.session import Run, as_rank
 
 SUMMARY = (
     "train_reward",

@@ -10,11 +10,11 @@ from torch import Tensor
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.ops.masks import masked_mean, masked_variance
 from rlhf_cli.options.schema import PpoMethodConfig
-from rlhf_cli.rl.models import Models
 from rlhf_cli.stages.ppo.advantages import rewards_to_go, scaled_rewards
 from rlhf_cli.stages.ppo.alarms import EXPLAINED
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.training.rl.models import Models
 
 
 def calibrate_critic(

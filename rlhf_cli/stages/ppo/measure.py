@@ -25,13 +25,13 @@ from torch import Tensor
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.models.architecture import has_varying_rope, plain_model
 from rlhf_cli.options.schema import PpoConfig
-from rlhf_cli.rl.forward import token_values
-from rlhf_cli.rl.metrics import Work
-from rlhf_cli.rl.micro_batches import count_tokens
-from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.passes import ForwardPasses, num_kl_samples
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.update import Updater, mini_batches
+from rlhf_cli.training.rl.forward import token_values
+from rlhf_cli.training.rl.metrics import Work
+from rlhf_cli.training.rl.micro_batches import count_tokens
+from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.rl.passes import ForwardPasses, num_kl_samples
 
 
 def measure_rollout(

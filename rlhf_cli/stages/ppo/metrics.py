@@ -15,11 +15,6 @@ from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reporting.tables import kl_cell
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores
-from rlhf_cli.rl.alarms import find_bonus_alarm, watched_metrics
-from rlhf_cli.rl.engine_check import EngineGap
-from rlhf_cli.rl.learning_signal import due_alarms, find_symptoms, with_constant_tasks
-from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rl.metrics import reward_metrics, text_metrics
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_mask_alarm, find_ppo_alarms
@@ -27,6 +22,11 @@ from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.lag_advice import suggest_lag
 from rlhf_cli.stages.ppo.mismatch import MASKED_TOKENS
 from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.training.rl.alarms import find_bonus_alarm, watched_metrics
+from rlhf_cli.training.rl.engine_check import EngineGap
+from rlhf_cli.training.rl.learning_signal import due_alarms, find_symptoms, with_constant_tasks
+from rlhf_cli.training.rl.loop import IterationLoop
+from rlhf_cli.training.rl.metrics import reward_metrics, text_metrics
 
 
 def report_iteration(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.options.schema import PpoConfig, PpoMethodConfig
-from rlhf_cli.plan.rl.dry_run import show_plan
-from rlhf_cli.plan.supervised import Rows
-from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.branch import branch_state
 from rlhf_cli.stages.ppo.losses import PolicyLoss
+from rlhf_cli.training.plan.rl.dry_run import show_plan
+from rlhf_cli.training.plan.supervised import Rows
+from rlhf_cli.training.run.automatic import start_dry_run
 
 
 def dry_run(config: PpoConfig, world_size: int) -> None:

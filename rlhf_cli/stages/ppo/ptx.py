@@ -11,11 +11,11 @@ from rlhf_cli.models import router
 from rlhf_cli.models.layout.documents import takes_joined_rows
 from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.options.schema import DataConfig, PpoConfig, PtxConfig
-from rlhf_cli.run.data.images import load_text
-from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.supervised.text import TextReader
+from rlhf_cli.training.run.data.images import load_text
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.session import Run
+from rlhf_cli.training.supervised.text import TextReader
 
 
 class PtxTerm:

@@ -16,15 +16,15 @@ from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, discarding_rules, shape
-from rlhf_cli.rl import scoring
-from rlhf_cli.rl.early_rewards import EarlyRewards
-from rlhf_cli.rl.generation import response_limits
-from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
 from rlhf_cli.stages.ppo.metrics import engine_metrics
 from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.training.rl import scoring
+from rlhf_cli.training.rl.early_rewards import EarlyRewards
+from rlhf_cli.training.rl.generation import response_limits
+from rlhf_cli.training.rl.loop import IterationLoop
 
 ATTEMPTS = 8  # to get a response that no rule discards
 MAY_USE_GPU = ("model", "classifier", "function")  # reward sources, for which vLLM has to release its memory

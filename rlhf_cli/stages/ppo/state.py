@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rlhf_cli.rl.state import RlState
+from rlhf_cli.training.rl.state import RlState
 
 
 @dataclass

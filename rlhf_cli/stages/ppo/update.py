@@ -23,16 +23,16 @@ from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.schema import PpoConfig
-from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
-from rlhf_cli.rl.micro_batches import Batching, count_sequences
 from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import value_unit
 from rlhf_cli.stages.ppo.losses import CLIP_FRACTION, PolicyLoss, log_ratios, value_loss
 from rlhf_cli.stages.ppo.mismatch import MASKED_TOKENS, detach_masked, importance_weights, ratio_mask
 from rlhf_cli.stages.ppo.ptx import PtxTerm
+from rlhf_cli.training.finite import check_finite
+from rlhf_cli.training.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
+from rlhf_cli.training.rl.micro_batches import Batching, count_sequences
 
 PTX = "loss/ptx"
 RATIO_SQUARE = "ratio_square"  # the mean of (ratio − 1)², from which val/ratio_var is computed

@@ -34,15 +34,6 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.models import router
 from rlhf_cli.ops.schedule import learning_rate, num_steps
 from rlhf_cli.options.schema import RaftConfig, RlConfig, TrainConfig
-from rlhf_cli.rl.forward import flat_layout
-from rlhf_cli.rl.loop import IterationLoop, open_prompts
-from rlhf_cli.rl.metrics import Work
-from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
-from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.scoring import CollectingFailed
-from rlhf_cli.run.advice import length_in_iterations, stronger_run
-from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import Ranks, from_main
 from rlhf_cli.runtime.engine import Engine
@@ -52,8 +43,17 @@ from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import discard_iterations_after
-from rlhf_cli.supervised.loop import Loop, LoopState, StepData
-from rlhf_cli.supervised.text import TextObjective, TextReader
+from rlhf_cli.training.rl.forward import flat_layout
+from rlhf_cli.training.rl.loop import IterationLoop, open_prompts
+from rlhf_cli.training.rl.metrics import Work
+from rlhf_cli.training.rl.micro_batches import Batching, count_tokens, plan_unshared
+from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.rl.scoring import CollectingFailed
+from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.session import Run, as_rank
+from rlhf_cli.training.supervised.loop import Loop, LoopState, StepData
+from rlhf_cli.training.supervised.text import TextObjective, TextReader
 
 ITERATIONS = "models"  # directories of further policies in a run
 SUMMARY = (

@@ -6,9 +6,9 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.options.schema import RaftConfig
-from rlhf_cli.plan.rl.dry_run import show_plan
-from rlhf_cli.plan.supervised import Rows
-from rlhf_cli.run.automatic import start_dry_run
+from rlhf_cli.training.plan.rl.dry_run import show_plan
+from rlhf_cli.training.plan.supervised import Rows
+from rlhf_cli.training.run.automatic import start_dry_run
 
 
 def dry_run(config: RaftConfig, world_size: int) -> None:

@@ -20,21 +20,21 @@ from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.reward.shaping import RunningMoments
-from rlhf_cli.rl import scoring
-from rlhf_cli.rl.early_rewards import EarlyRewards
-from rlhf_cli.rl.engine_check import EngineCheck, EngineGap
-from rlhf_cli.rl.generation import response_limits
-from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rl.passes import num_kl_samples
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.storage import Row
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
 from rlhf_cli.stages.raft.selection import OWN, Selection, select, selection_of, to_rows
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.rl import scoring
+from rlhf_cli.training.rl.early_rewards import EarlyRewards
+from rlhf_cli.training.rl.engine_check import EngineCheck, EngineGap
+from rlhf_cli.training.rl.generation import response_limits
+from rlhf_cli.training.rl.loop import IterationLoop
+from rlhf_cli.training.rl.passes import num_kl_samples
+from rlhf_cli.training.run.session import Run
 
 PART = 256  # responses that are scored and stored between two checks for a stop request
 

@@ -28,9 +28,9 @@ from rlhf_cli.reward.shaping import (
     shape,
 )
 from rlhf_cli.reward.source import ResponseFormat, stored_response
-from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.storage import Row
+from rlhf_cli.training.rl.engine_check import EngineGap
 
 NEGLIGIBLE = 1e-6  # a smaller soft weight is not worth its forward pass
 OWN = "mean_logprob"  # the reward where there is no source

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from rlhf_cli.rl.state import RlState
+from rlhf_cli.training.rl.state import RlState
 
 
 @dataclass

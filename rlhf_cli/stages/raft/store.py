@@ -19,10 +19,10 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.storage import Row
+from rlhf_cli.training.rl.engine_check import EngineGap
 
 REWARD_STATS = "reward_stats.json"
 ENGINE_GAP = "engine_gap.json"

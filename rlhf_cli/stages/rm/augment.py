@@ -22,9 +22,9 @@ from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import RmConfig
 from rlhf_cli.reward.quality.probes import first_part, other_responses
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.stages.rm.probes import best_response
-from rlhf_cli.supervised.row_prompts import prompt_digests
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.supervised.row_prompts import prompt_digests
 
 COURTESIES = (
     "Thanks for reading!",

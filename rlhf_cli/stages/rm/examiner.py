@@ -20,11 +20,11 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import ModelError
 from rlhf_cli.options.schema.reward import file_names
 from rlhf_cli.reward.quality.verdict import BAG_OF_WORDS, LENGTH, Baseline, make_verdict
-from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.session import Run
 from rlhf_cli.stages.rm.baselines import fit_baselines, row_accuracies
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.supervised.row_prompts import HeldOutUnits, held_out_units
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.session import Run
+from rlhf_cli.training.supervised.row_prompts import HeldOutUnits, held_out_units
 
 MOST_SEEN = 0.02  # of the evaluation rows; memorizing that many lowers the held-out loss by about 0.01
 # The pooled head is advised only as far as it was measured, and where accuracy has room to rise.

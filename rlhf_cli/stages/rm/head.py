@@ -22,7 +22,7 @@ from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import from_main, gather_objects
 from rlhf_cli.runtime.engine import Engine, full_shape
 from rlhf_cli.stages.rm.linear import FittedHead, RowLosses, fit_head
-from rlhf_cli.supervised.responses import ResponseReader
+from rlhf_cli.training.supervised.responses import ResponseReader
 
 MOST_SEQUENCES = 40_000  # read once, without gradients; their hidden states take 0.7 GB for a 7B model, 1.3 if pooled
 MOST_DOUBLES = 2**25  # larger features stay in fp32

@@ -30,12 +30,8 @@ from rlhf_cli.ops.losses import (
     ComparisonStats,
 )
 from rlhf_cli.options.schema import RmConfig
-from rlhf_cli.plan import supervised
 from rlhf_cli.reward.quality.probes import ProbeResult
 from rlhf_cli.reward.quality.verdict import UNMEASURED
-from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.movement import Movement, probe_rows, score_movement
-from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.stages.rm.augment import with_degraded_pairs
@@ -44,7 +40,11 @@ from rlhf_cli.stages.rm.head import MOST_SEQUENCES, fit_score_head
 from rlhf_cli.stages.rm.linear import NUM_FOLDS, RowLosses, fit_factor, sample_rows
 from rlhf_cli.stages.rm.losses import class_weights, classification_loss, kwise_reward_loss, pairwise_reward_loss
 from rlhf_cli.stages.rm.probes import probe_model, with_probes
-from rlhf_cli.supervised.evaluation import (
+from rlhf_cli.training.plan import supervised
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.movement import Movement, probe_rows, score_movement
+from rlhf_cli.training.run.session import Run, as_rank
+from rlhf_cli.training.supervised.evaluation import (
     RewardEvaluation,
     evaluate_comparisons,
     evaluate_labels,
@@ -52,10 +52,10 @@ from rlhf_cli.supervised.evaluation import (
     recorded_report,
     rewrite_report,
 )
-from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
-from rlhf_cli.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
-from rlhf_cli.supervised.row_prompts import prompt_digests
-from rlhf_cli.supervised.train import prepare_run, train_model
+from rlhf_cli.training.supervised.loop import Objective, StepData, plan_steps
+from rlhf_cli.training.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
+from rlhf_cli.training.supervised.row_prompts import prompt_digests
+from rlhf_cli.training.supervised.train import prepare_run, train_model
 
 # Without evaluation data, the mean and standard deviation of the scores come from this many training rows.
 REFERENCE_ROWS = 1000

@@ -17,7 +17,7 @@ from rlhf_cli.data.render.score_token import (
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.reward.quality.probes import ProbeResult, changed_responses, describe_probes, probe_result
 from rlhf_cli.reward.reasoning import split_reasoning
-from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 
 NUM_RESPONSES = 32  # each is scored seven times
 ADVISED_FRACTION = 0.5  # for rm.augment

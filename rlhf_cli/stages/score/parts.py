@@ -19,11 +19,11 @@ from rlhf_cli.options.schema import ScoreConfig, to_dict
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.run.partial import Progress, source_keys
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.score.rows import OUTPUT, SCORE_KEYS, scorable_rows, score_line
+from rlhf_cli.training.run.partial import Progress, source_keys
+from rlhf_cli.training.run.session import Run
 
 PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together, few enough to lose with a kill
 

@@ -30,11 +30,11 @@ from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import applies
-from rlhf_cli.run.partial import Progress
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.stages.score.judges import ranking_judges
 from rlhf_cli.stages.score.rows import scorable_rows
+from rlhf_cli.training.run.partial import Progress
+from rlhf_cli.training.run.session import Run
 
 PROBES_FILE = "probes.jsonl"
 SEED = 0

@@ -19,7 +19,6 @@ from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.compat.corrected_rewards import score_revisions
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.options.schema import ScoreConfig
-from rlhf_cli.plan.reward_models import describe_memory
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
@@ -28,13 +27,6 @@ from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, first_texts, try_sour
 from rlhf_cli.reward.function.source import check_functions
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.run.data.shown_inputs import (
-    EXAMPLE,
-    reward_inputs,
-    show_inputs,
-)
-from rlhf_cli.run.partial import Progress, open_unfinished
-from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
@@ -58,6 +50,10 @@ from rlhf_cli.stages.score.results import read_lines, summarise, write_compariso
 from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, survey_rows, total
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
 from rlhf_cli.store.layout import COMPARISONS
+from rlhf_cli.training.plan.reward_models import describe_memory
+from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, reward_inputs, show_inputs
+from rlhf_cli.training.run.partial import Progress, open_unfinished
+from rlhf_cli.training.run.session import Run, as_rank
 
 
 def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:

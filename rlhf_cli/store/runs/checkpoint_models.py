@@ -57,8 +57,8 @@ def prepare_checkpoints(paths: Sequence[str]) -> None:
 
 
 def convert(checkpoints: Sequence[Path], config_path: Path) -> None:
-    """Run export/checkpoint_model.py. Raises ModelError with its error."""
-    command = [sys.executable, "-m", "rlhf_cli.export.checkpoint_model", *map(str, checkpoints), str(config_path)]
+    """Run training/checkpoint_model.py. Raises ModelError with its error."""
+    command = [sys.executable, "-m", "rlhf_cli.training.checkpoint_model", *map(str, checkpoints), str(config_path)]
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise ModelError(f"the conversion ended with exit code {done.returncode}\n{done.stderr.strip()}")

@@ -66,7 +66,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "output": None,
         "base_model": config.get("model", {}).get("path") if adapter is None else adapter.base,
         "base_digest": _base_digest(config, parent_runs) if adapter is None else _adapter_base_digest(adapter),
-        "commits": old.get("commits", {}),  # of models on the hub, see run/revisions.py
+        "commits": old.get("commits", {}),  # of models on the hub, see training/run/revisions.py
         "lengths": old.get("lengths", {}),
         "derived": old.get("derived", {}),
         "automatic": old.get("automatic", []),
@@ -78,10 +78,10 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "input_runs": old.get("input_runs", {}) if is_resumed else _input_runs(records),
         "reward": None,
         "data": old.get("data", []),
-        "data_changes": resumed.get("data_changes", []),  # see run/data/record.py
-        "code_changes": [*(resumed.get("code_changes") or []), *edits],  # see run/edited_code.py
+        "data_changes": resumed.get("data_changes", []),  # see training/run/data/record.py
+        "code_changes": [*(resumed.get("code_changes") or []), *edits],  # see training/run/edited_code.py
         "labels": resumed.get("labels"),  # of a classifier
-        "token_rows": resumed.get("token_rows"),  # see run/model/untrained_tokens.py
+        "token_rows": resumed.get("token_rows"),  # see training/run/model/untrained_tokens.py
         "metrics": {},
         "alarms": [],  # a resumed run gets its earlier ones from its checkpoint or its partial results
         "world_size": world_size,

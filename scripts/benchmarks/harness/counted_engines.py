@@ -20,12 +20,12 @@ import torch
 from rlhf_cli.data.sample import Response
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.plan import cost
 from rlhf_cli.rollout.builtin import decoder, rows, sampler
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.generation import Counts, Demand
 from rlhf_cli.rollout.request import Request, Sampled, starting_order
 from rlhf_cli.rollout.stops import make_stops
+from rlhf_cli.training.plan import cost
 from tests.support.simulated_runs import LLAMA3_1_8B
 
 SIZE = cost.model_size(LLAMA3_1_8B)

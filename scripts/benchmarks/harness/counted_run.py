@@ -16,12 +16,12 @@ import torch
 from harness.counted_engines import Tally
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.rl.evaluation.held_out import HeldOutPrompts
-from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
+from rlhf_cli.training.rl.evaluation.held_out import HeldOutPrompts
+from rlhf_cli.training.rl.generation import SampleGenerator
 
 WARM_UP = 3  # iterations, until the batches in flight have settled
 MIN_TYPICAL = 6  # iterations after those, which stand for the rest of the run
@@ -114,7 +114,7 @@ def _ignore(*_: Any) -> None:
 
 
 class Rank:
-    """The generation of one rank, in the order of rl/loop.py."""
+    """The generation of one rank, in the order of training/rl/loop.py."""
 
     def __init__(self, config: Any, prompts: Sequence[Prompt], held_out: Sequence[Prompt], engine: Any, ranks: Ranks):
         self.config = config

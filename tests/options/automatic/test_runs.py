@@ -31,7 +31,7 @@ from tests.support.stage_cases import run_stage, write_pairs, write_prompts
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 
 pytestmark = pytest.mark.distributed
-# A CPU has no memory plan. tests/plan/test_advice.py types the plans of GPUs.
+# A CPU has no memory plan. tests/training/plan/test_advice.py types the plans of GPUs.
 SHOWN_RULES = [rule for rule in RULES if rule.options]
 COMMANDS = sorted({command_for(rule) for rule in RULES})
 # Adam's usual epsilon would turn the rounding of a gradient near 0 into a whole step.

@@ -20,8 +20,8 @@ from rlhf_cli.options.automatic.rule import Choice, Inputs, Phase, UndeclaredRea
 from rlhf_cli.options.automatic.table import MODES, RULES
 from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from rlhf_cli.options.schema.edits import frozen, option_in, with_options
-from rlhf_cli.run.automatic import read_history
 from rlhf_cli.runtime.checkpoint import LOOP_STATE
+from rlhf_cli.training.run.automatic import read_history
 from tests.support import ROOT
 from tests.support.automatic import command_for, invented_facts, resolved, rule_id
 

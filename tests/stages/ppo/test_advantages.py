@@ -17,7 +17,13 @@ from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.options.schema import PpoMethodConfig
 from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward.shaping import Response, shape
-from rlhf_cli.rl.alarms import (
+from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
+from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
+from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.critic import explained_variance, initial_value_scale
+from rlhf_cli.stages.ppo.metrics import objective_metrics
+from rlhf_cli.stages.ppo.rewards import token_rewards
+from rlhf_cli.training.rl.alarms import (
     DISTINCT_2,
     ENDED,
     KL,
@@ -28,12 +34,6 @@ from rlhf_cli.rl.alarms import (
     find_alarms,
     watched_in_evaluations,
 )
-from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
-from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
-from rlhf_cli.stages.ppo.batch import RolloutBatch
-from rlhf_cli.stages.ppo.critic import explained_variance, initial_value_scale
-from rlhf_cli.stages.ppo.metrics import objective_metrics
-from rlhf_cli.stages.ppo.rewards import token_rewards
 from tests.support.monitored import monitor_of
 
 Rows = list[list[float]]

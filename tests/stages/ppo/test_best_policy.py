@@ -39,7 +39,7 @@ def low(completions, **columns):
     return [len(response) / 10 - 50 for response in completions]
 
 def collapsing(completions, trainer_state, **columns):
-    from rlhf_cli.rl.evaluation import held_out, signs
+    from rlhf_cli.training.rl.evaluation import held_out, signs
 
     def count_signs(responses, baseline):
         held_out.count_signs = signs.count_signs

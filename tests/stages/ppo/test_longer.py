@@ -9,11 +9,11 @@ from rlhf_cli.cli import main
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.branch import branch_state
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.automatic import start_dry_run
 from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, equal, function, lines, rows, run, said, weights
 from tests.support.stored_runs import accepted_plan

@@ -20,13 +20,13 @@ from transformers import GPT2Config, GPT2ForSequenceClassification, GPT2LMHeadMo
 
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.heads.reward_head import enable_scores
-from rlhf_cli.rl.forward import measure_tokens, predict_tokens, token_values
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.ppo.update import Updater
+from rlhf_cli.training.rl.forward import measure_tokens, predict_tokens, token_values
 from tests.support.ppo_models import as_samples, ppo_config
 from tests.support.ppo_updates import engine_of, whole_mask
 

@@ -13,10 +13,7 @@ from transformers import AutoModelForCausalLM
 from rlhf_cli.models import router
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.rl.generation import deal_requests
-from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.run.model.end_tokens import EndTokens
 from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.losses import PolicyLoss
@@ -24,6 +21,9 @@ from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, reu
 from rlhf_cli.stages.ppo.metrics import objective_metrics
 from rlhf_cli.stages.ppo.rollout import num_replacements
 from rlhf_cli.stages.ppo.update import Updater, mini_batches
+from rlhf_cli.training.rl.generation import deal_requests
+from rlhf_cli.training.rl.passes import ForwardPasses
+from rlhf_cli.training.run.model.end_tokens import EndTokens
 from tests.support.dist_cases import first_moments
 from tests.support.own_objectives import write_objectives
 from tests.support.ppo_models import as_samples, ppo_config

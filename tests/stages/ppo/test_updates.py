@@ -24,12 +24,8 @@ from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.schema import PpoConfig, RaftConfig, build
-from rlhf_cli.rl.forward import CPU
-from rlhf_cli.rl.micro_batches import Batching
-from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict
-from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.stages.ppo.batch import RolloutBatch
@@ -38,6 +34,10 @@ from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.raft.algorithm import tune_on_selected
 from rlhf_cli.stages.raft.state import RaftState
+from rlhf_cli.training.finite import check_finite
+from rlhf_cli.training.rl.forward import CPU
+from rlhf_cli.training.rl.micro_batches import Batching
+from rlhf_cli.training.run.session import Run
 from tests.support.dist_cases import first_moments
 from tests.support.ppo_models import Named, Pairs, as_samples, random_texts, zero
 from tests.support.ppo_updates import (

@@ -22,15 +22,15 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.ops.diversity import self_bleu
 from rlhf_cli.options.schema import RaftConfig, RewardSourceConfig
 from rlhf_cli.reward.source import response_format
-from rlhf_cli.rl.metrics import Work, iteration_flops
-from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.storage import open_to_append, read_responses, response_line
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.stages.raft.algorithm import training_rows
 from rlhf_cli.stages.raft.metrics import report_iteration, sample_metrics
 from rlhf_cli.stages.raft.selection import Selection, select, to_rows
 from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.store.layout import has_iterations
+from rlhf_cli.training.rl.metrics import Work, iteration_flops
+from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.image_data import image_model
 from tests.support.raft_config import config

@@ -12,10 +12,10 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import RmConfig
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.stages.rm.augment import with_degraded_pairs
 from rlhf_cli.stages.rm.linear import RowLosses, fit_head
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.stage_cases import rm_words, sentence, words_from, write_rows
 from tests.support.tiny_models import comparison_rows

@@ -12,10 +12,10 @@ from transformers import AutoModel, AutoModelForSequenceClassification, AutoToke
 from rlhf_cli.cli import main
 from rlhf_cli.data.rows import Message
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
-from rlhf_cli.plan.rl.sources import find_critic
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.plan.rl.sources import find_critic
 from tests.support.rank_draws import SHARDED
 from tests.support.stage_cases import compose, rm_words, words_from, write_rows
 from tests.support.tiny_models import comparison_rows

@@ -1,0 +1,209 @@
+"""Write the model of a checkpoint into it: `python -m rlhf_cli.training.checkpoint_model CHECKPOINT... CONFIG.yaml`.
+
+A checkpoint stores only the trained parameters, as flat vectors. The model is built on the CPU as its run built it, and
+saved to CHECKPOINT/model. With a manifest beside that, the checkpoint then looks like a finished run to every reader.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+import sys
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from safetensors import safe_open
+from torch import Tensor, nn
+
+from rlhf_cli.common.files import digest_tree, read_yaml, write_json
+from rlhf_cli.common.messages import tell_error
+from rlhf_cli.common.notices import Notice
+from rlhf_cli.errors import ModelError
+from rlhf_cli.models.load import resolve_dtype
+from rlhf_cli.options.automatic.resolver import Record, Resolver
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import STAGES, DeepspeedConfig, from_file
+from rlhf_cli.reporting.model_card import write_model_card
+from rlhf_cli.runtime import checkpoint, zero_state
+from rlhf_cli.runtime.device import device_or_cpu
+from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.process import StopListener
+from rlhf_cli.store.layout import MANIFEST
+from rlhf_cli.store.locate import find_parent
+from rlhf_cli.store.manifest import finished_manifest, read_manifest
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.input_files import RecordedInput, as_entry
+from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.training.rl.models import AVERAGE, POLICY
+from rlhf_cli.training.run.automatic import apply_phase, start_facts
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_tokenizer_bundle, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.leakage import TRAINED_ROWS
+from rlhf_cli.training.run.model.build import build_model
+from rlhf_cli.training.run.model.start import find_start, load_base, make_trainable
+from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
+from rlhf_cli.training.run.revisions import pinned
+from rlhf_cli.training.run.session import Run
+from rlhf_cli.training.supervised.train import OPTIMIZER
+
+
+def main(argv: list[str]) -> int:
+    """Entry point. Returns the exit code."""
+    logging.disable(logging.WARNING)  # there is no log for what libraries say
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+    try:
+        for directory in argv[:-1]:
+            write_model(Ranks(0, 1, 0, torch.device("cpu")), directory, argv[-1])
+    except Exception as error:
+        return tell_error(error)
+    finally:
+        dist.destroy_process_group()
+    return 0
+
+
+def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
+    """Make a checkpoint readable as a model. Raises ModelError if it is corrupt or its base has changed.
+
+    Args:
+        ranks: A single one.
+        config_path: The run's config in today's schema, with the current paths of its inputs.
+    """
+    path = Path(directory)
+    run_dir = path.parent.parent
+    state = _loop_state(path)
+    manifest = read_manifest(run_dir)
+    stage = STAGES[read_yaml(Path(config_path))["stage"]]
+    sources = manifest.get("data") or []  # the data itself may have moved
+    read_images = any(source.get("images_digest") for source in sources)  # dropped rows also decide the template
+    with tempfile.TemporaryDirectory() as scratch:  # building a model writes to the manifest of its run
+        write_json(Path(scratch) / MANIFEST, {"commits": {}} | manifest)
+        listener = StopListener(Path(scratch), ranks.rank)
+        run: Run[Any] = Run(from_file(stage.config, Path(config_path)), Path(scratch), ranks, listener, None)
+        config = _for_loading(run)
+        base = _checked_base(config, manifest)
+        if stage.iterates:
+            bundle = pretrained_tokenizer_bundle(config.model, config.data, run, expects_images=read_images)
+            model = _build_policy(config, bundle, run)
+        else:
+            if config.model.tokenizer.train != "none" and not (run_dir / "tokenizer").is_dir():
+                raise ModelError(f"its tokenizer {run_dir / 'tokenizer'} is missing; restore it")
+            bundle = load_tokenizer_bundle(config, run_dir, run, read_images)
+            model = build_model(config, bundle, None, _labels(run_dir, manifest), run, path)
+    is_reward_model = not stage.iterates and config.HAS_SCORE_HEAD
+    bundle = bundle._replace(has_images=any(source.get("images") for source in sources))
+    writer = ModelWriter(bundle, base if config.lora.enabled else None, is_reward_model=is_reward_model)
+    # The mean and std of a reward model's scores are known only for the steps at which it was evaluated.
+    reward = _reward_in(run_dir / "evaluation" / f"{path.name}.json") if is_reward_model else None
+    writer.write(path / MODEL, _weights(path, model, config), model, reward)
+
+    for name in ("config.yaml", TRAINED_ROWS):  # for the model cards and the leakage check of later runs
+        if (run_dir / name).is_file():
+            shutil.copyfile(run_dir / name, path / name)
+    step = state["loop"].get("iteration", state["step"])
+    manifest |= {
+        "reward": reward,
+        "alarms": [Notice(*stored)._asdict() for stored in state["loop"].get("alarms", [])],
+        "metrics": {"iterations" if stage.iterates else "steps": float(step)},
+        "code_changes": (manifest.get("code_changes") or [])[: state["loop"].get("num_code_changes", 0)],
+    }
+    if "made_from" in manifest:  # like the adapter's base, all paths are those of now
+        parents = [entry | {"run_dir": str(find_parent(run_dir, manifest, entry))} for entry in manifest["parents"]]
+        inputs = StoredRun.open(run_dir).inputs.items()
+        located = {option: RecordedInput(stored.located, stored.files) for option, stored in inputs if stored.located}
+        made_from = as_entry(path, located, manifest["made_from"].get("names") or {})
+        manifest |= {"parents": parents, "made_from": manifest["made_from"] | made_from}
+    manifest = finished_manifest(path, manifest | {"status": "complete", "output": writer.output()})
+    write_model_card(path, manifest)
+    write_json(path / MANIFEST, manifest)
+
+
+def _loop_state(path: Path) -> dict[str, Any]:
+    if damage := checkpoint.find_damage(path):
+        raise ModelError(f"it is corrupt ({damage}); name another checkpoint")
+    state: dict[str, Any] = json.loads((path / checkpoint.LOOP_STATE).read_text(encoding="utf-8"))
+    if state["schema_version"] not in range(1, checkpoint.SCHEMA_VERSION + 1):
+        raise ModelError(f"it has format {state['schema_version']}, which this release cannot read; upgrade rlhf")
+    return state
+
+
+def _for_loading(run: Run[Any]) -> Any:
+    """The run's config with its lengths and Hub commit, and without what needs a GPU or several ranks."""
+    config = run.config
+    # The precision that training has on this node, although the model stays on the CPU.
+    dtype = resolve_dtype(config.model.dtype, device_or_cpu(takes_memory=False))
+    name = {torch.float32: "fp32", torch.bfloat16: "bf16", torch.float16: "fp16"}[dtype]
+    model = replace(config.model, dtype=name, quantization="none", attn_implementation="auto")
+    config = replace(config, model=pinned(model, run.run_dir, run.ranks), deepspeed=DeepspeedConfig())
+    if STAGES[config.stage].iterates:
+        return config
+    resolver = Resolver(config, resumed=Record.of(read_manifest(run.run_dir)))
+    return apply_phase(resolver, Phase.START, config, start_facts(config))
+
+
+def _checked_base(config: Any, manifest: Manifest) -> str | None:
+    """The full weights that the run started from. Raises ModelError if those that it kept frozen have changed."""
+    if config.model.path is None:
+        return None
+    base = find_start(config.model.path, config.model.revision, "policy", "reward").path
+    has_frozen = config.lora.enabled or config.model.trainable.mode != "all"
+    stored = manifest.get("base_digest")
+    if has_frozen and stored and Path(base).is_dir() and digest_tree(Path(base)) != stored:
+        raise ModelError(f"its base {base} has changed since it was trained; restore it")
+    return base
+
+
+def _build_policy(config: Any, bundle: TokenizerBundle, run: Run[Any]) -> nn.Module:
+    start = find_start(config.model.path, config.model.revision)
+    num_tokens = len(bundle.tokenizer)
+    dtype = resolve_dtype(config.model.dtype, run.ranks.device)
+    base = load_base(config, start, dtype, run.ranks.device, num_tokens)
+    return make_trainable(base, config, start, run.say, num_tokens)
+
+
+def _labels(run_dir: Path, manifest: Manifest) -> tuple[str, ...] | None:
+    """The labels of a classifier. Releases up to 0.4.0 stored them only with its results."""
+    evaluations = map(_reward_in, sorted(run_dir.glob("evaluation/step_*.json"))[-1:])
+    found = (entry.get("labels") for entry in (manifest, manifest.get("reward"), *evaluations) if entry)
+    return next((tuple(labels) for labels in found if labels), None)
+
+
+def _reward_in(evaluation: Path) -> dict[str, Any] | None:
+    with suppress(OSError, ValueError, KeyError):
+        return dict(json.loads(evaluation.read_text(encoding="utf-8"))["reward"])
+    return None
+
+
+def _weights(path: Path, model: nn.Module, config: Any) -> dict[str, Tensor]:
+    """The weights to save, with the trained ones from the checkpoint. Like a finished run, prefer a moving average."""
+    part = path / (POLICY if (path / POLICY).is_dir() else OPTIMIZER)
+    stored = json.loads((part / zero_state.INDEX).read_text(encoding="utf-8"))["parameters"]
+    files = {name: entry["file"] for name, entry in stored.items()}
+    kind = zero_state.MASTER
+    if (path / AVERAGE).is_dir():
+        part = path / AVERAGE
+        files = json.loads((part / zero_state.INDEX).read_text(encoding="utf-8"))
+        kind = zero_state.AVERAGE
+    parameters = dict(model.named_parameters())
+    # LISA's checkpoint has all weights, which the model was built from, and trains other blocks at each time.
+    trained = {name for name, p in parameters.items() if p.requires_grad and config.model.trainable.mode != "lisa"}
+    for name in sorted(trained | stored.keys()):
+        if name not in stored or name not in parameters or list(parameters[name].shape) != stored[name]["shape"]:
+            raise ModelError(f"its parameter {name} does not fit the model of its config; finish the run instead")
+    dtype = resolve_dtype(config.model.dtype, torch.device("cpu"))
+    for name, file in files.items():
+        with safe_open(part / file, framework="pt") as tensors:
+            parameters[name].data = tensors.get_tensor(f"{kind}/{name}").view(parameters[name].shape).to(dtype)
+    return {
+        name: value.detach()
+        for name, value in model.state_dict(keep_vars=True).items()
+        if isinstance(value, Tensor) and (value.requires_grad or not config.lora.enabled)
+    }
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,241 @@
+"""The dry run of the stages that generate responses, and their memory plan at the start of a run."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeVar
+
+import torch
+
+from rlhf_cli.common.stage_prefix import with_stage
+from rlhf_cli.common.wrapping import print_wrapped
+from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
+from rlhf_cli.data.prompts.sequence import longest_prompt
+from rlhf_cli.environment.dry_run import try_episode
+from rlhf_cli.environment.toolbox import open_toolbox
+from rlhf_cli.models.architecture import context_length
+from rlhf_cli.models.layout.packing import check_packing
+from rlhf_cli.models.layout.sequence_shard import check_split
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import DataConfig, RlConfig
+from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
+from rlhf_cli.options.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
+from rlhf_cli.reporting.analysis.rollout_log import describe_limit
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reward.coverage import EVALUATED, TRAINING, describe_coverage
+from rlhf_cli.reward.dry_run import Workload, placeholder_samples, try_on_prompt
+from rlhf_cli.reward.model.verdicts import stored_verdicts
+from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.reward.source import response_format
+from rlhf_cli.rollout.engine import agree_on_engine, choose_engine
+from rlhf_cli.training.plan import fit
+from rlhf_cli.training.plan.choice import finish_dry_run, plan_dry_run, plan_run
+from rlhf_cli.training.plan.disk import describe_disk
+from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
+from rlhf_cli.training.plan.reward_models import expect_lengths
+from rlhf_cli.training.plan.rl.engine_advice import suggest_vllm_plan
+from rlhf_cli.training.plan.rl.facts import model_facts
+from rlhf_cli.training.plan.rl.memory import with_engine
+from rlhf_cli.training.plan.rl.models import PlannedModels, comparable_bundle
+from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
+from rlhf_cli.training.plan.rl.workload import RlWorkload
+from rlhf_cli.training.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
+from rlhf_cli.training.plan.tensor_parallel import count_node_ranks
+from rlhf_cli.training.run.advice import few_steps, length_in_iterations
+from rlhf_cli.training.run.automatic import apply_phase
+from rlhf_cli.training.run.commands import command_name
+from rlhf_cli.training.run.data.images import describe_images, for_data, load_text
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.leakage import record_prompts
+from rlhf_cli.training.run.data.shown_inputs import WITH_PLACEHOLDER, rl_inputs, show_inputs
+from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
+from rlhf_cli.training.run.session import Run
+
+NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
+
+ConfigT = TypeVar("ConfigT", bound=RlConfig)
+
+
+def show_plan(
+    requested: ConfigT,
+    resolver: Resolver,
+    world_size: int,
+    describe: Callable[[ConfigT, PreparedPrompts], Rows],
+    bundle: TokenizerBundle | None = None,
+    prompts: PreparedPrompts | None = None,
+) -> None:
+    """Print what a job of `world_size` ranks would do.
+
+    Args:
+        requested, resolver: The results of `start_dry_run`.
+        describe: Returns the lines about the stage's own algorithm.
+        bundle, prompts: Read here, unless the stage has read them.
+
+    Raises:
+        ConfigError: The run cannot fit on this node's GPUs.
+    """
+    bundle = bundle or pretrained_tokenizer_bundle(requested.model, requested.data)
+    config = with_micro_batch(requested, world_size)
+    toolbox = open_toolbox(config.environment)
+    tools_of = toolbox.tools_of if toolbox else None
+    if prompts is None:
+        prompts = prepare_prompts(
+            config.data, bundle.tokenizer, bundle.template, print_wrapped, tools=tools_of, processor=bundle.processor
+        )
+        with TemporaryDirectory() as scratch:
+            record_prompts(Path(scratch), prompts.train, prompts.eval)
+    bundle = for_data(bundle, prompts, config)
+    facts = model_facts(config, bundle.template.name, comparable_bundle(config, bundle))
+    config = apply_phase(resolver, Phase.DATA, config, facts)
+    tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
+    longest = longest_context(config, prompts)
+    expect_lengths(config.reward, longest, config.generation.max_new_tokens)
+    # Several ranks are several GPUs, also when they are planned on a node without any.
+    for_gpu = torch.cuda.is_available() or world_size > 1
+    planned = RlWorkload(config, bundle, longest, world_size, for_gpu)
+    models = planned.models
+    _check_layouts(config, models)
+    engine: Rows = []
+    if config.generation.engine == "auto":
+        chosen, why = choose_engine(config, for_gpu, [bundle.used_processor])
+        config = with_engine(config, chosen)
+        engine = [("generation.engine=auto", f"{chosen}, since {why}")]
+    unplanned = config
+    choice = plan_dry_run(planned, config, requested, for_gpu)
+    if choice.engine:
+        engine = [("generation.engine=auto", NO_ROOM_FOR_VLLM)]
+    config = with_overrides(config, choice.overrides)
+    found = planned.estimate(config, fit.gpu_bytes())
+    coverage = check_reward_rows(config, prompts)
+    # For text, a reward model's config is enough, and the memory plan has read that.
+    rewards = open_rewards(config.reward, device=None, skips_models=not bundle.has_images)
+    rewards.expect_data(prompts.info, bundle.has_images)
+    rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
+    num_tokens = longest_prompt(prompts.train)
+    held_out = len(prompts.eval) if prompts.eval is not None else "none"
+    rows = [
+        ("prompts", f"{len(prompts.train)} to train on, {held_out} to evaluate on, the longest has {num_tokens} tokens")
+    ]
+    rows += describe_images(bundle, config.model)
+    rows += [*describe(config, prompts), describe_batch(config, world_size)]
+    num_held_out = min(len(prompts.eval or ()), config.eval.num_prompts)
+    rows += describe_evaluations(config, num_held_out)
+    tax_text = load_tax_text(config.eval, config.data, bundle, context_length(models.trained[0].config), None)
+    if tax_text is not None and config.ptx is not None:
+        ptx_text = load_text(DataConfig(**vars(config.ptx.data)), "ppo.ptx.data.path", bundle, None)
+        warn_of_trained_rows(tax_text, ptx_text.train)
+    rows += describe_tax_text(tax_text)
+    format = response_format(*bundle[:2])
+    workload = Workload(
+        config.num_scored, config.iterations.group_size, config.generation.max_new_tokens, coverage[TRAINING].fractions
+    )
+    trials = try_on_prompt(rewards.subset(held_out_only=False), prompts.train, format, workload, episode)
+    if prompts.eval and any(source.held_out_only for source in rewards.config.sources):
+        workload = workload._replace(
+            responses=config.num_evaluations(num_held_out) * num_held_out,
+            group_size=1,
+            fractions=coverage[EVALUATED].fractions,
+        )
+        trials += try_on_prompt(rewards.subset(held_out_only=True), prompts.eval, format, workload, episode)
+    rows += [*found.models, *tools, *rewards.descriptions.items(), *describe_coverage(coverage), *trials, *engine]
+    rows += [(f"verdict on {name}", verdict) for name, verdict in stored_verdicts(config.reward)]
+    rows += [*found.describe_generation(), *found.describe_memory(), describe_disk(planned.disk_needs(config), config)]
+    if config.iterations.is_generated:
+        rows.append(describe_limit(config.logging.max_rollouts_mb))
+    rows = [(name, with_stage(text)) for name, text in rows]
+    command = command_name(config)
+    display = Display(sys.stdout, "none", command)
+    display.table(f"rlhf {command} --dry-run: nothing was started", rows)
+    samples = placeholder_samples(config.reward.sources, prompts.train, format, episode)
+    if prompts.eval:  # a source may apply only to these
+        samples += placeholder_samples(config.reward.sources, prompts.eval, format, episode)
+    show_inputs(display, WITH_PLACEHOLDER, rl_inputs(config, format, rewards.sources, samples, samples[0]))
+    few_steps(length_in_iterations(config))
+    suggest_vllm_plan(choice)
+    finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu))
+
+
+def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
+    """Return the most tokens of a sequence that are not sampled: its prompt and the results of tools."""
+    return prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
+
+
+def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run[ConfigT]) -> ConfigT:
+    """Return the config with its generation engine and its memory plan; see `plan_run`.
+
+    Args:
+        longest: The result of `longest_context`.
+    """
+    config = with_micro_batch(config, run.ranks.world_size)
+    open_workload = partial(RlWorkload, config, bundle, longest, run.ranks.world_size, node_ranks=count_node_ranks())
+    lines: list[str] = []
+    engine = agree_on_engine(config, run.ranks, lines.append, processors=[bundle.used_processor])
+    planned = plan_run(with_engine(config, engine), run, open_workload, suggest_vllm_plan)
+    for line in lines:
+        run.say(line if planned.generation.engine == engine else f"generation.engine=auto: {NO_ROOM_FOR_VLLM}")
+    return planned
+
+
+def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
+    """The lines about evaluations on this many prompts, and about the policy that becomes the result."""
+    plan = config.selection
+    if plan is None:
+        return []
+    if not num_prompts:
+        return [("result", "the last policy" + (f"; to keep the best one, {HOLD_OUT}" if plan.measure else ""))]
+    every = config.eval_interval(num_prompts)
+    when = f"at the start, every {every} iterations and at the end" if every else "at the start and at the end"
+    text = f"{config.num_evaluations(num_prompts)} on {num_prompts} prompts: {when}"
+    if config.evaluates_on_change:
+        text += "; more whenever the KL has risen or a new alarm is raised"
+    if not config.evaluates_kl:
+        text += "; without KL, which greedy responses cannot estimate"
+    result = "the last policy"
+    if plan.measure is not None and plan.chooses:
+        result = f"the last eligible policy, unless the best one beats its eval_{plan.measure} by two standard errors"
+        result += "".join(f"; {limit}" for limit in _describe_limits(config, num_prompts))
+    if plan.measure is not None and plan.keeps_best:
+        result += "; the best weights so far are kept, in CPU memory or on disk"
+    return [("evaluations", text), ("result", result)]
+
+
+def _describe_limits(config: RlConfig, num_prompts: int) -> list[str]:
+    """Describe the limits within which a policy is eligible."""
+    alarms = config.alarms
+    assert alarms is not None
+    limits = []
+    if config.has_learned_reward:
+        limits.append("a collapsed policy is ineligible")
+    if math.isfinite(config.max_kl):
+        limits.append(f"so is one whose KL exceeds both {config.max_kl:g} nats and {MAX_KL_PER_TOKEN:g} per token")
+    if alarms.has_gain_limit and config.limited_models and num_prompts >= MIN_PROMPTS:
+        gain = f"a reward model's gain is limited to about {config.gain_limit:g} times its initial standard deviation"
+        limits.append(f"{gain} once the KL exceeds {alarms.kl_budget:g} nats" if config.evaluates_kl else gain)
+    return limits
+
+
+def describe_batch(config: RlConfig, world_size: int) -> tuple[str, str]:
+    size = config.batch.rows_per_step
+    train = config.train
+    ranks = describe_data_ranks(train, world_size)
+    if train.token_budget is not None:
+        passes = f"in passes of at most {train.token_budget:,} tokens"
+        return "batch", f"{size} responses per step on {ranks}, {passes}"
+    accumulation = math.ceil(size / (train.micro_batch_size * train.data_size(world_size)))
+    sign = "=" if accumulation * train.micro_batch_size * train.data_size(world_size) == size else "<="
+    return "batch", f"{size} responses per step {sign} {train.micro_batch_size} x {ranks} x {accumulation} accumulation"
+
+
+def _check_layouts(config: RlConfig, models: PlannedModels) -> None:
+    """Raise ModelError if an architecture rules out the packing or splitting of rows that is asked for."""
+    if config.packs_rows:
+        check_packing(attention_shell(models.trained[0].config, config.model), "ppo.ptx.data.packing")
+    if config.train.sequence_parallel > 1:
+        for name, architecture in models.split.items():
+            check_split(attention_shell(architecture, config.model), name)

@@ -1,0 +1,54 @@
+"""Check that the reward sources apply to the prompts on which a run trains, selects its policy and limits its gain."""
+
+from __future__ import annotations
+
+from rlhf_cli.common.notices import notify
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.reward import source_names
+from rlhf_cli.options.schema.stages.rl import MIN_PROMPTS
+from rlhf_cli.reward.coverage import EVALUATED, TRAINING, RowCounts, check_coverage
+from rlhf_cli.reward.where import may_skip_rows, prompt_text
+from rlhf_cli.training.run.data.subsets import pick_prompts
+
+MORE_PROMPTS = "Hold out more of its rows, or raise eval.num_prompts"
+
+
+def check_reward_rows(config: RlConfig, prompts: PreparedPrompts) -> dict[str, RowCounts]:
+    """`check_coverage` for an RL run. Raises DataError also if training or eval.select_by is left without a score."""
+    sources = config.reward.sources
+    if not any(map(may_skip_rows, sources)):
+        return {TRAINING: RowCounts(), EVALUATED: RowCounts()}
+    train = () if config.models.has_teacher else prompts.train  # distillation only evaluates with its sources
+    evaluated, _ = pick_prompts(prompts, config.eval, sources)
+    coverage = check_coverage(sources, {TRAINING: map(prompt_text, train), EVALUATED: map(prompt_text, evaluated)})
+    if train:
+        _check_training(config, coverage[TRAINING])
+    if train and evaluated:
+        _check_evaluation(config, coverage[EVALUATED])
+    return coverage
+
+
+def _check_training(config: RlConfig, counts: RowCounts) -> None:
+    if counts.num_unscored == counts.num_rows:
+        raise DataError("reward.sources: no weighted source applies to a training prompt; check `where` and data.path")
+    for name, source in zip(source_names(config.reward.sources), config.reward.sources, strict=True):
+        if source.weight and not counts.by_source[name]:
+            notify("suspect_data", f"reward source {name!r} applies only to held-out prompts, so it is not trained on")
+
+
+def _check_evaluation(config: RlConfig, counts: RowCounts) -> None:
+    def describe(name: str) -> str:
+        return f"{name!r} applies to {counts.by_source[name]} of {counts.num_rows:,} {EVALUATED}"
+
+    few = [name for name, count in counts.by_source.items() if count < min(MIN_PROMPTS, counts.num_rows)]
+    for name in few:
+        if name == config.eval.select_by:
+            raise DataError(f"eval.select_by: {describe(name)}, too few to choose a policy. {MORE_PROMPTS}")
+        if name in config.limited_models and config.alarms is not None and config.alarms.has_gain_limit:
+            key = f"{config.stage}.alarms.reward_gain"
+            raise DataError(f"{key}: {describe(name)}, but the limit needs {MIN_PROMPTS}. {MORE_PROMPTS}")
+    for name, source in zip(source_names(config.reward.sources), config.reward.sources, strict=True):
+        if source.weight and source.where and not counts.by_source[name]:
+            notify("suspect_data", f"reward source {describe(name)}, so evaluations ignore its task. {MORE_PROMPTS}")

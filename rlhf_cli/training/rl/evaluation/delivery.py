@@ -1,0 +1,167 @@
+"""The end of an RL run: the policies to save, their entries in the manifest, and the closing lines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+import numpy as np
+from torch import Tensor
+
+from rlhf_cli.common.notices import notify
+from rlhf_cli.training.rl.evaluation.before_after import describe_length, describe_response
+from rlhf_cli.training.rl.evaluation.outcome import (
+    check_worse_than_start,
+    choose_outcome,
+    final_metrics,
+    selection_entry,
+)
+from rlhf_cli.training.rl.evaluation.summary import describe_gain, describe_kept, describe_last_policy, why_not_best
+from rlhf_cli.training.rl.models import CRITIC, Models
+from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.model.writer import MODEL
+from rlhf_cli.training.run.movement import check_movement, policy_movement
+
+# Directories of further policies, beside model/.
+LAST = "last_policy"
+BEST = "best_policy"
+SOUND = "last_sound_policy"
+AVERAGED = "averaged_policy"
+
+Weights = Mapping[str, Tensor]
+
+
+class Delivery:
+    """The result of a run whose iterations are finished. All ranks create it.
+
+    Attributes:
+        metrics, selection: The manifest's entries of these names.
+    """
+
+    def __init__(self, models: Models, state: RlState):
+        self.models = models
+        self.config = models.config
+        self.state = state
+        self.outcome = choose_outcome(self.config, state)
+        self.metrics = final_metrics(self.config.selection, state, self.outcome)
+        self.selection = selection_entry(self.config, state, self.outcome)
+
+    @property
+    def kept_step(self) -> int | None:
+        """The iteration whose training metrics the manifest gets; None for the last one."""
+        plan = self.config.selection
+        if plan is None or not plan.chooses:
+            return None
+        return max(1, self.outcome.iteration)  # the responses of iteration 1 are the initial policy's
+
+    @property
+    def is_untrained(self) -> bool:
+        return self.outcome.iteration == 0 < self.state.iteration
+
+    @property
+    def required(self) -> list[str]:
+        """The directories that the run must write, in this order. At least one of them has trained weights."""
+        return [LAST, MODEL] if self.is_untrained else [MODEL]
+
+    def policies(self, load_weights: Callable[[int], Weights]) -> dict[str, Weights | None]:
+        """Return the weights to save, by directory; see `Models.outputs`. All ranks call it."""
+        state = self.state
+        outcome = self.outcome
+        plan = self.config.selection
+        average = self.models.average
+        is_earlier = outcome.iteration != state.iteration
+        is_averaged = self._is_average
+        policies: dict[str, Weights | None] = {LAST if is_earlier or is_averaged else MODEL: None}
+        if average is not None:
+            policies[MODEL if is_averaged else AVERAGED] = average.weights()
+        if is_earlier:
+            policies[MODEL] = load_weights(outcome.iteration)
+        is_saved = state.best_step in (state.iteration, outcome.iteration)
+        if plan and plan.saves_best and state.best_step is not None and not is_saved:
+            policies[BEST] = load_weights(state.best_step)
+        if state.sound_step is not None and state.sound_step not in (
+            state.iteration,
+            state.best_step,
+            outcome.iteration,
+        ):
+            policies[SOUND] = load_weights(state.sound_step)
+        return policies
+
+    def check(self, measure_probe: Callable[[], list[float]], advice: str) -> None:
+        """Warn if the result is worse than the initial policy, or close to it. All ranks call it.
+
+        Args:
+            advice: What to change if the policy has hardly moved.
+        """
+        state = self.state
+        iteration = self.outcome.iteration
+        check_worse_than_start(self.config.selection, state, self.outcome, self.config.stage)
+        if self.is_untrained:
+            message = f"model/ is the initial policy, without any of this run's training; {LAST}/ is the trained one"
+            notify("initial_policy", message, defer=True)
+        if not state.probe:
+            return
+        probe = measure_probe() if iteration == state.iteration else self._kept_probe()
+        if not probe:  # the checkpoints of 0.6.0 have none of the last eligible policy
+            return
+        if iteration != state.iteration:
+            advice = f"It is from iteration {iteration} of {state.iteration}; compare it with {LAST}/"
+        elif "equal_rewards" in state.symptoms:
+            advice = "Its rewards were all equal, so more training will not help; see the alarm equal_rewards"
+        movement = policy_movement(np.array(state.first_probe), np.array(probe), len(state.probe))
+        check_movement(self.models.run, iteration, movement, advice)
+
+    def _kept_probe(self) -> list[float]:
+        state = self.state
+        if self.outcome.iteration == 0:
+            return state.first_probe
+        return state.best_probe if self.outcome.iteration == state.best_step else state.sound_probe
+
+    def show(self, directories: Collection[str], findings: Sequence[str]) -> None:
+        """Print the closing lines. Only rank 0 calls it."""
+        run = self.models.run
+        state = self.state
+        outcome = self.outcome
+        plan = self.config.selection
+        shows_last = plan is not None and outcome.iteration != state.iteration and LAST in directories
+        reason = outcome.reason or f"the policy from iteration {state.iteration}."
+        advice = "" if outcome.is_kept or shows_last else outcome.advice
+        result = describe_gain(self.config, state, outcome, self.metrics)
+        result += [f"{run.run_dir / MODEL} is {reason} {advice}".rstrip(), *self._before_and_after()]
+        if plan is not None and shows_last:
+            last = describe_last_policy(state, outcome, plan.measure, run.run_dir / LAST)
+            result.append(f"{last}\n{outcome.advice}")
+        if BEST in directories and state.best_step is not None:
+            best = describe_kept(self.config, state, BEST, state.best_step)
+            result.append(f"{best} {why_not_best(self.config, state, outcome)}".rstrip())
+        run.show_closing_lines(result, [*self._describe(directories), *findings])
+
+    @property
+    def _is_average(self) -> bool:
+        """Whether model/ is the moving average, of which there are no responses."""
+        return self.models.average is not None and not self.outcome.is_kept
+
+    def _before_and_after(self) -> list[str]:
+        """Return the closing lines that compare the responses of the result with those of the initial policy."""
+        run = self.models.run
+        assert run.display is not None
+        if self.outcome.iteration == 0:
+            return []
+        whose = f"{LAST}/ (not the average)" if self._is_average else f"{MODEL}/"
+        length = describe_length(self.state, self.metrics, whose)
+        if not length or "eval_length" not in self.metrics:
+            return length
+        return [*length, *describe_response(run.run_dir, self.outcome.iteration, run.display.width)]
+
+    def _describe(self, directories: Collection[str]) -> list[str]:
+        """Return the closing lines about the further directories."""
+        state = self.state
+        lines = []
+        if self._is_average:
+            lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
+        if AVERAGED in directories:
+            lines.append(f"{AVERAGED}/ is the moving average (ppo.ema, not evaluated) at iteration {state.iteration}.")
+        if SOUND in directories and state.sound_step is not None:
+            lines.append(f"{describe_kept(self.config, state, SOUND, state.sound_step)} It is the last eligible one.")
+        if CRITIC in directories and self.outcome.iteration != state.iteration:
+            lines.append(f"critic/ belongs to {LAST}/.")
+        return lines

@@ -1,0 +1,236 @@
+"""Apply the rule of selection.py to a run, with its options and its kept weights, and explain the result."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from rlhf_cli.common.notices import COLLAPSE, DIVERGED, notify
+from rlhf_cli.common.stats.means import mean_of
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.options import Unset
+from rlhf_cli.options.schema.stages.rl import HOLD_OUT, SelectionPlan
+from rlhf_cli.training.rl.alarms import counted_signs, exceeded_limits, watched_in_evaluations
+from rlhf_cli.training.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excesses
+from rlhf_cli.training.rl.evaluation.record import describe, difference, evaluation_at, num_scored, paired_gain
+from rlhf_cli.training.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose, has_enough_scores
+from rlhf_cli.training.rl.state import RlState
+
+WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
+COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")
+
+
+class Outcome(NamedTuple):
+    """The policy that becomes model/.
+
+    Attributes:
+        iteration: After which it was evaluated.
+        is_kept: Its weights were kept at its evaluation. Otherwise it is the last policy, or its moving average.
+        reason: Which policy it is and why. It goes into the model card, so it has no path.
+        advice: For the terminal only.
+        faults: The reasons why the last policy is ineligible.
+        is_routine: It is the last policy, and `reason` has no caveat about it.
+    """
+
+    iteration: int
+    is_kept: bool = False
+    reason: str = ""
+    advice: str = ""
+    faults: Faults = {}
+    is_routine: bool = False
+
+
+def excess_of(config: RlConfig, state: RlState) -> Excess | None:
+    """Return the newest evaluation if a reward model has gained more in it than the user allows."""
+    if config.alarms is None or config.alarms.kl_budget is None or not config.alarms.has_gain_limit:
+        return None
+    evaluations = [state.unedited, *state.evaluations] if state.unedited else state.evaluations
+    budget = config.alarms.kl_budget
+    tolerance = LEVEL_KL if isinstance(budget, Unset) else 0.0
+    # Between sparse evaluations, the policies near the limit are missed.
+    is_sparse = not config.evaluates_on_change and config.train.eval_every != 1
+    admits_nearest = is_sparse or not isinstance(budget, Unset)
+    excesses = find_excesses(evaluations, config.limited_models, config.gain_limit, budget, tolerance, admits_nearest)
+    return next((excess for excess in excesses if excess.iteration == state.iteration), None)
+
+
+def choice_of(config: RlConfig, state: RlState, further_steps: Sequence[int] = ()) -> Choice:
+    """Choose among the current policy, which has just been evaluated, and those whose weights are kept."""
+    plan = config.selection
+    assert plan is not None
+    assert plan.measure is not None
+    assert config.alarms is not None
+    signs = counted_signs(config.alarms) if config.has_learned_reward else []
+    steps = {state.best_step, state.sound_step, state.iteration, *further_steps}
+    candidates = [evaluation for evaluation in state.evaluations if evaluation["iteration"] in steps]
+    rule = Rule(plan.measure, config.max_kl, signs)
+    return choose(candidates, rule, {state.iteration: _own_faults(config, plan, state)})
+
+
+def _own_faults(config: RlConfig, plan: SelectionPlan, state: RlState) -> Faults:
+    """Return the user's own limits that the current policy exceeds. A kept policy has passed them before."""
+    assert config.alarms is not None
+    watched = watched_in_evaluations(state.first_eval, state.last_eval, ())
+    exceeded = exceeded_limits(watched, config.alarms, config.stage)
+    faults = {name: symptom for name, symptom in exceeded.items() if name in plan.own_limits}
+    excess = excess_of(config, state)
+    if plan.chooses and excess is not None and not excess.is_nearest:
+        faults[GAIN_ALARM] = f"{excess} ({config.stage}.alarms.reward_gain = {config.gain_limit:g})"
+    return faults
+
+
+def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
+    """Decide which policy a finished run delivers."""
+    plan = config.selection
+    if plan is None:
+        return Outcome(state.iteration)
+    last = f"the last policy, from iteration {state.iteration}"
+    is_average = config.models.ema_decay is not None
+    if is_average:
+        last = f"the moving average (ppo.ema, not evaluated) that ends at {last}"
+    if not state.evaluations:
+        advice = f"To compare it with earlier policies and keep the best, {HOLD_OUT}."
+        return Outcome(state.iteration, False, f"{last}. No prompts were held out.", advice if plan.measure else "")
+    if plan.measure is None or evaluation_at(state.evaluations, state.iteration) is None:
+        return Outcome(state.iteration, False, f"{last}. It has no held-out reward to compare.")
+    choice = choice_of(config, state)
+    faults = choice.faults[state.iteration]
+    if state.halted and state.best_step is not None:
+        why = f"an alarm stopped the run, and it had the highest eval_{plan.measure} of the kept policies"
+        advice = f"To train on after an alarm, set {config.stage}.alarms.action=warn."
+        return Outcome(state.best_step, True, _because(state, state.best_step, why), advice, faults)
+    if not plan.chooses:
+        reason = f"{last}, as {config.stage}.result=last requests."
+        return Outcome(state.iteration, False, reason, faults=faults, is_routine=not (is_average or faults))
+    lost = _lost_policy(config, state, choice)
+    if choice.result == state.iteration:
+        caveat = lost or _why_last(state, plan.measure, faults)
+        return Outcome(state.iteration, False, f"{last}.{caveat}", faults=faults, is_routine=not (is_average or caveat))
+    reason = _because(state, choice.result, _why_earlier(state, plan.measure, choice)) + lost
+    if own_faults := choice.faults[choice.result]:
+        reason += f" No eligible policy was kept, and in this one {', and '.join(own_faults.values())}."
+    advice = "" if _has_diverged(state, plan.measure) else _advice(config.stage, choice.result, faults)
+    return Outcome(choice.result, True, reason, advice, faults)
+
+
+def _because(state: RlState, iteration: int, why: str) -> str:
+    which = f"the policy from iteration {iteration}" if iteration else "the initial policy, iteration 0"
+    return f"{which} of {state.iteration}, because {why}."
+
+
+def _lost_policy(config: RlConfig, state: RlState, choice: Choice) -> str:
+    wanted = choice_of(config, state, state.lost_steps).result
+    if wanted in (choice.result, state.iteration) or wanted not in state.lost_steps:
+        return ""
+    return f" Iteration {wanted} would have been chosen, but saving its weights failed."
+
+
+def _why_last(state: RlState, measure: str, faults: Faults) -> str:
+    if faults:
+        return f" No eligible policy was kept, so it is delivered although {', and '.join(faults.values())}."
+    last = state.evaluations[-1]
+    count = num_scored(last, measure)
+    if not count:
+        return f" None of its held-out responses has a score for eval_{measure}, so it could not be compared."
+    if not has_enough_scores(last, state.evaluations, measure):
+        return f" Only {count} of its {len(last['values'][measure])} held-out responses could be scored and compared."
+    return ""
+
+
+def _why_earlier(state: RlState, measure: str, choice: Choice) -> str:
+    clauses = []
+    faults = choice.faults[state.iteration]
+    if choice.result != choice.last_eligible:
+        by_iteration = {evaluation["iteration"]: evaluation for evaluation in state.evaluations}
+        lead = difference(by_iteration[choice.result], by_iteration[choice.last_eligible], measure)
+        rival = f"the last eligible policy (iteration {choice.last_eligible})" if faults else "the last policy"
+        clauses.append(f"it beats {rival} by {describe(lead)} in eval_{measure}")
+    if faults:
+        clauses.append(f"the last policy is ineligible: {', and '.join(faults.values())}")
+    return ", and ".join(clauses)
+
+
+def _advice(stage: str, result: int, faults: Faults) -> str:
+    if faults:
+        options = " ".join(f"{stage}.alarms.{name}={'null' if name == KL_ALARM else 0}" for name in faults)
+        return f"If these responses are as intended, use that policy, and set {options} in later runs."
+    return "The gain of model/ is optimistic, since the same prompts chose it." if result else ""
+
+
+def _has_diverged(state: RlState, measure: str | None) -> bool:
+    """Whether training has diverged, and has not recovered to a clear gain since."""
+    gain = paired_gain(state.evaluations, state.iteration, measure)
+    return DIVERGED in state.raised and not (gain is not None and gain.exceeds(WORSE_ERRORS))
+
+
+def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[str, Any] | None:
+    """The manifest's `selection`: which policy is the result, by which measure, and whether the run has collapsed."""
+    if config.selection is None:
+        return None
+    has_diverged = _has_diverged(state, config.selection.measure)
+    return {
+        "iteration": outcome.iteration,
+        "reason": outcome.reason,
+        "routine": outcome.is_routine,
+        "measure": config.selection.measure,
+        "collapsed": has_diverged or any(name in COLLAPSE for name in outcome.faults),
+    }
+
+
+def check_worse_than_start(plan: SelectionPlan | None, state: RlState, outcome: Outcome, stage: str) -> None:
+    """Warn if the result or else the last policy is clearly below the initial one."""
+    if plan is None:
+        return
+    for iteration in (outcome.iteration, state.iteration):
+        gain = paired_gain(state.evaluations, iteration, plan.measure)
+        if gain is None or not (fall := gain._replace(mean=-gain.mean)).exceeds(WORSE_ERRORS):
+            continue
+        is_result = iteration == outcome.iteration
+        who = f"the policy of iteration {iteration}, the result," if is_result else "the last policy"
+        message = f"{who} is worse than the initial one: eval_{plan.measure} fell by {describe(fall)}"
+        message += f". Lower optim.lr, raise {stage}.kl_coef or train for fewer iterations"
+        if is_result and not plan.chooses:
+            message += f"; {stage}.result=best keeps the best policy"
+        if is_result or DIVERGED not in state.raised:
+            code = "worse_than_start" if is_result else "last_policy_worse_than_start"
+            notify(code, message, step=iteration, defer=True)
+        return
+
+
+def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) -> dict[str, float]:
+    """The evaluation of the result, the first one's values as ..._before, and the totals of the run."""
+    metrics = dict(state.last_eval)
+    if outcome.is_kept:
+        metrics = dict(state.best_eval if outcome.iteration == state.best_step else state.sound_eval)
+    if outcome.is_kept or (plan is not None and plan.names_iteration and state.best_step is not None):
+        metrics["best_iteration"] = float(outcome.iteration)
+    if "eval_loss" in metrics and state.initial_tax_loss is not None:
+        metrics["alignment_tax"] = metrics["eval_loss"] - state.initial_tax_loss
+    for name in COMPARED_WITH_START:
+        if name in metrics and name in state.first_eval and (name != "eval_kl" or state.first_eval[name]):
+            metrics[f"{name}_before"] = state.first_eval[name]
+    if plan is not None and plan.measure is not None:
+        metrics |= _gain_metrics(state, outcome.iteration, plan.measure)
+    return metrics | {
+        "iterations": float(state.iteration),
+        "optimizer_steps": float(state.steps),
+        "episodes": float(state.episodes),
+        "tokens": float(state.tokens),
+        "seconds": round(state.seconds, 3),
+    }
+
+
+def _gain_metrics(state: RlState, iteration: int, measure: str) -> dict[str, float]:
+    """Return the gain of the result with the two means behind it, and the last policy's gain if that is another."""
+    metrics: dict[str, float] = {}
+    for step, suffix in ((iteration, ""), (0, "_before")):
+        evaluation = evaluation_at(state.evaluations, step)
+        for name in dict.fromkeys(["reward", measure]):
+            if evaluation is not None and num_scored(evaluation, name):  # `apply_floor` may have lowered them since
+                metrics[f"eval_{name}{suffix}"] = mean_of(evaluation["values"][name]).mean
+    if gain := paired_gain(state.evaluations, iteration, measure):
+        metrics |= gain.metrics("eval_gain")
+    last_gain = paired_gain(state.evaluations, state.iteration, measure)
+    if last_gain and iteration != state.iteration:
+        metrics |= last_gain.metrics("last_policy_gain")
+    return metrics

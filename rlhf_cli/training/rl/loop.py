@@ -1,0 +1,507 @@
+"""The loop of PPO, RAFT and distillation: iterations with their metrics, evaluations, alarms, checkpoints and stops.
+
+An iteration is a function of its number, the weights and the state: prompts are taken by a cursor, noise and orders are
+hashes of the seed. So a checkpoint after any iteration is all that a resumed run needs to repeat the uninterrupted one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from rlhf_cli.common.notices import notify
+from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
+from rlhf_cli.compat.rl_state import upgrade_state
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.data.sample import Sample
+from rlhf_cli.environment.agent.terms import Terms
+from rlhf_cli.environment.episode import ToolProtocol
+from rlhf_cli.environment.metrics import episode_metrics
+from rlhf_cli.environment.runner import open_episodes
+from rlhf_cli.environment.toolbox import open_toolbox
+from rlhf_cli.errors import RlhfError, RunFailed
+from rlhf_cli.models.layout.kernel_checks import fast_kernels
+from rlhf_cli.options.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.options import Unset
+from rlhf_cli.reporting.analysis.rollout_log import RolloutLog
+from rlhf_cli.reporting.analysis.stored import evaluation_files
+from rlhf_cli.reporting.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
+from rlhf_cli.reward.function.source import check_functions
+from rlhf_cli.reward.model.verdicts import stored_verdicts
+from rlhf_cli.reward.shaping import RunningMoments, Scores
+from rlhf_cli.reward.source import TrainerState
+from rlhf_cli.rollout.generation import Counts
+from rlhf_cli.rollout.jobs import Job, JobFailed
+from rlhf_cli.runtime.checkpoint import CheckpointPart, saved_state
+from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
+from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.training.plan.fit import check_on_all_ranks
+from rlhf_cli.training.plan.reward_models import expect_lengths
+from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
+from rlhf_cli.training.plan.rl.engine_advice import suggest_vllm
+from rlhf_cli.training.plan.rl.facts import model_facts
+from rlhf_cli.training.plan.rl.memory import largest_pass
+from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
+from rlhf_cli.training.rl.engine_check import EngineGap
+from rlhf_cli.training.rl.evaluation.delivery import AVERAGED, BEST, LAST, SOUND, Delivery
+from rlhf_cli.training.rl.evaluation.held_out import (
+    HeldOutPrompts,
+    open_tax_meter,
+    record_evaluation,
+    restoring_generators,
+    tax_metrics,
+    update_stored_values,
+)
+from rlhf_cli.training.rl.evaluation.monitor import Monitor
+from rlhf_cli.training.rl.evaluation.movement import make_probe, measure_probe
+from rlhf_cli.training.rl.evaluation.summary import show_evaluation
+from rlhf_cli.training.rl.generation import SampleGenerator
+from rlhf_cli.training.rl.metrics import Clock, Work, iteration_flops
+from rlhf_cli.training.rl.models import POLICY, Models
+from rlhf_cli.training.rl.passes import ForwardPasses
+from rlhf_cli.training.rl.samples import report_findings, response_rows, show_samples, write_samples
+from rlhf_cli.training.rl.scoring import CollectingFailed
+from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.advice import few_steps, length_in_iterations
+from rlhf_cli.training.run.data.images import for_data
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.model.response_limit import measure_limit
+from rlhf_cli.training.run.model.trial import try_largest_pass
+from rlhf_cli.training.run.saving.checkpointer import Checkpointer
+from rlhf_cli.training.run.saving.contents import held_engine_weights
+from rlhf_cli.training.run.session import Run
+
+StateT = TypeVar("StateT", bound=RlState)
+GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]
+
+
+def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
+    """Load the tokenizer and the prompts, and record them in the manifest. All ranks call it."""
+    bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
+    toolbox = open_toolbox(config.environment)
+    if toolbox is not None:
+        agent = config.environment.agent
+        protocol = ToolProtocol(bundle.tokenizer, bundle.template)
+        run.say(f"agent: {agent}" if agent else toolbox.describe(protocol.format.name))
+    prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
+    run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
+    for option in config.kl_biases:
+        notify("biased_kl", f"with {option}, responses are not sampled from the policy itself, so KL is biased")
+    return for_data(bundle, prompts, config), prompts
+
+
+class IterationLoop(Generic[StateT]):
+    """Runs the iterations of a stage, and holds what they work with. All ranks create it together.
+
+    It loads the models, completes the automatic values in `run.config`, and resumes from a checkpoint.
+
+    Args:
+        state: That of a new run. A checkpoint's state replaces its content.
+
+    Attributes:
+        log: The writer of metrics; None except on rank 0.
+        ahead: The next iteration's samples by index, if they were generated together with the held-out ones.
+
+    Raises:
+        CheckpointError: The checkpoint was made with other data.
+    """
+
+    def __init__(
+        self,
+        config: RlConfig,
+        bundle: TokenizerBundle,
+        prompts: PreparedPrompts,
+        state: StateT,
+        run: Run[RlConfig],
+    ):
+        self.checkpointer = Checkpointer(run, state)
+        checkpoint = self.checkpointer.restore()
+        longest = longest_context(config, prompts)
+        config = run.resolve(Phase.DATA, model_facts(config, bundle.template.name, bundle))
+        config = plan_memory(config, bundle, longest, run)
+        self.run = run
+        self.state = state
+        few_steps(length_in_iterations(config))
+        for name, verdict in stored_verdicts(config.reward):
+            run.detail(f"reward {name}: {verdict}")
+        from_main(lambda: check_reward_rows(config, prompts))
+        run.announce("loading the models")
+        check_functions(config.reward)
+        fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
+        with memory_phase(LOADING):
+            self.models = models = Models(config, bundle, run, checkpoint)
+        self._stage_parts: dict[str, CheckpointPart] = {}
+        self._policy_weights = held_engine_weights(models.policy)
+        self.checkpointer.attach(self._parts, lambda: models.output_bytes(self.num_policies_to_save()))
+        models.rewards.expect_data(prompts.info, bundle.has_images)
+        models.rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
+        models.rewards.bind(run.run_dir, run.ranks.rank, self._trainer_state)
+        terms = Terms.of(config)._replace(context_length=models.positions)
+        episodes = open_episodes(config.environment, bundle.tokenizer, bundle.template, config.train.seed, terms)
+        self.generator = SampleGenerator(models, prompts.train, episodes)
+        size = largest_pass(config, longest + config.generation.max_new_tokens)
+        try_largest_pass(models.trained, size, run, per_token=True)
+        num_responses = config.iterations.num_iterations * config.iterations.num_responses
+        measure_limit(run, bundle.template.name, num_responses, self.generator.try_policy)
+        config = run.config
+        self.config = config
+        models.config = config
+        self._has_reward_scale = False
+        expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
+        self._suggest_vllm = partial(suggest_vllm, config, bundle, longest)
+        self.monitor = Monitor(config, state)
+        self.passes = ForwardPasses(models)
+        self.held_out = HeldOutPrompts(prompts, self.generator, self.passes)
+        self.eval_prompts = self.held_out.prompts
+        self.ahead: dict[int, Sample] = {}
+        self._held_out_samples: list[Sample] = []
+        version = None
+        if checkpoint is not None:
+            record = partial(record_evaluation, config, state)
+            version = saved_state(checkpoint).get("version", 1)
+            upgrade_state(state, version, models, len(self.eval_prompts), record)
+        forget_corrected_scores(state, version, models, prompts)
+        self.tax_meter = open_tax_meter(models, state)
+        begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
+        last_written = state.iteration if state.line is None else state.iteration - 1
+        self.log = run.open_log(last_written if begun else -1)
+        self._rollout_log = None
+        if run.ranks.is_main:
+            for iteration, path in evaluation_files(run.run_dir).items():
+                if iteration > state.evaluated:  # of a lost attempt; this one may evaluate at other iterations
+                    path.unlink()
+            limits = (config.iterations.num_iterations, config.logging.max_rollouts_mb)
+            self._rollout_log = RolloutLog(run.run_dir, state.iteration, *limits)
+        self.peak = PeakFlops(lambda: measured_peak_flops(run.ranks.device, models.dtype))
+        self.clock = Clock()
+
+    def _measure_probe(self) -> list[float]:
+        return measure_probe(self.passes, self.state.probe, self.generator.prompts)
+
+    def _parts(self) -> dict[str, CheckpointPart]:
+        """Return the directories of a checkpoint of the current state."""
+        with_moments = self.state.is_training or not self.run.config.models.resets_optimizer
+        return self.models.parts(with_moments) | self._stage_parts
+
+    def num_policies_to_save(self) -> int:
+        """Return how many copies of the policy the run may still write outside its checkpoints."""
+        plan = self.config.selection
+        count = 1 if self.models.average is None else 2
+        if plan is not None and plan.keeps_best:  # the best and the last sound one, which may also wait on the disk
+            count += 2 if self._policy_weights.hold is not None else 4
+        return count
+
+    def add_part(self, name: str, part: CheckpointPart) -> None:
+        """Keep a further directory in every checkpoint, and read it now if the run has resumed."""
+        self._stage_parts[name] = part
+        if self.checkpointer.resumed_from is not None:
+            part.read(self.checkpointer.resumed_from / name)
+
+    def train(self, iterate: Callable[[], None], generate_ahead: GenerateAhead | None = None) -> bool:
+        """Run the remaining iterations, or stop at an alarm (`state.halted`).
+
+        Args:
+            iterate: Runs one iteration and calls `finish_iteration` and `report`. It may raise StopRequested, if the
+                run can resume from the state at that moment.
+            generate_ahead: Returns the samples of the next batch and of these held-out jobs. It changes no state.
+
+        Returns:
+            False if the run was interrupted, after a checkpoint has been saved.
+        """
+        run = self.run
+        state = self.state
+        total = self.config.iterations.num_iterations
+        run.watch.loop_started()
+        if run.display is not None:
+            run.display.start(state.iteration, total, "iteration")
+        stopped = False
+        first_iteration = state.iteration
+        was_evaluated = False
+        while not stopped:
+            try:
+                was_evaluated = state.evaluated == state.iteration
+                self.clock.reset()
+                self.generator.counts = Counts()
+                self._generate_ahead(generate_ahead)
+                self._evaluate_if_due()
+                if self.monitor.is_last:
+                    break
+                if run.display is not None and state.iteration == first_iteration and not self.ahead:
+                    run.display.restart_clock()
+                if not self.ahead:  # a separate evaluation is not part of the batch's rollout metrics
+                    self.generator.counts = Counts()
+                self.clock.lap("other")
+                iterate()
+                stopped = run.stop_requested()
+                self._add_time("other")
+            except StopRequested:
+                stopped = True
+            except (CollectingFailed, JobFailed):
+                if state.iteration:  # what failed, a server for one, may come back
+                    self.checkpointer.before_failure()
+                if self.log is not None:
+                    self.log.close(interrupted=True)
+                raise
+            self.checkpointer.after_step(state.iteration, is_last=state.iteration >= total, is_stopping=stopped)
+            self._add_time("checkpoint")
+        if not stopped:
+            self.checkpointer.after_training(has_changed=not was_evaluated and self._ends_with_extra_candidate())
+        if self.log is not None:
+            self.log.close(interrupted=stopped)
+        if state.halted and not stopped:
+            best = "the best saved policy" if state.lost_steps else "the best policy"
+            result = "" if state.best_step is None else f"; model/ is {best}, from iteration {state.best_step}"
+            run.say(f"stopped by an alarm after iteration {state.iteration}{result}")
+        return not stopped
+
+    def _ends_with_extra_candidate(self) -> bool:
+        """Whether the final evaluation counts for the result, and an extended run might not repeat it."""
+        plan = self.config.selection
+        if plan is None or not plan.chooses or not plan.keeps_best or self.state.halted:
+            return False
+        every = self.config.train.eval_every
+        return isinstance(every, Unset) or every == 0 or self.state.iteration % every > 0
+
+    # --- an iteration
+
+    def note_initial_policy(self, samples: Sequence[Sample]) -> None:
+        """Measure the policy on some of its first responses. Call it before each update; only the first one counts."""
+        state = self.state
+        if state.iteration == 0 and not state.probe:
+            state.probe = make_probe(samples)
+            state.first_probe = self._measure_probe()
+
+    def finish_iteration(self, samples: Sequence[Sample], steps: int, work: Work) -> dict[str, Any]:
+        """Advance the state by an iteration that trained on `samples` for `steps` optimizer steps.
+
+        Returns:
+            The counters and speeds for its line of metrics.jsonl.
+        """
+        state = self.state
+        if state.iteration == 0:
+            _require_agent_turns(samples)
+        if state.iteration == 0 and work.has_generated and self.run.requested.generation.engine == "own":
+            ranks = self.run.ranks
+            with suppress(RlhfError):  # an estimate must not end the run
+                lengths = [sample.num_sampled for sample in samples]
+                check_on_all_ranks(partial(self._suggest_vllm, lengths, ranks.world_size), ranks)
+        num_tokens = sum(sample.num_sampled for sample in samples)
+        state.iteration += 1
+        state.steps += steps
+        state.episodes += len(samples)
+        state.tokens += num_tokens
+        self._resolve_reward_scale()
+        clock = self.clock
+        clock.lap("other")
+        state.seconds += clock.total
+        flops = iteration_flops(self.models, samples, work) / self.run.ranks.world_size
+        return self._counters() | {
+            "optimizer_steps": state.steps,
+            **clock.metrics(len(samples), num_tokens, flops, self.peak, work.has_generated),
+            "perf/peak_memory_gb": peak_memory_gb(self.run.ranks.device),
+            **episode_metrics(samples),
+        }
+
+    def _resolve_reward_scale(self) -> None:
+        """Show the values that depend on the first rewards, as soon as these have given a scale."""
+        moments = RunningMoments(**self.state.moments or {})
+        if self._has_reward_scale or (self.config.scoring.is_running and not moments.gives_scale):
+            return
+        self._has_reward_scale = True
+        self.run.resolve(Phase.REWARD, {REWARD_STD: lambda: moments.std, SOURCE_WEIGHTS: self.models.source_weights})
+
+    def report(
+        self, line: dict[str, Any], shown: dict[str, str], warnings: Mapping[str, str], gap: EngineGap | None
+    ) -> None:
+        """Check a finished iteration for alarms, and print its row.
+
+        Args:
+            line: Its metrics. They are logged after the evaluation that may follow.
+            shown: The cells of the row, by label. The first two stay beside the progress bar.
+            warnings: The messages of the algorithm's own alarms, by name. They never stop the run.
+            gap: The result of its `EngineCheck`.
+        """
+        state = self.state
+        if gap is not None:
+            line |= gap.metrics
+            warnings = {**warnings, **gap.alarms}
+        line |= self.models.rewards.take_metrics()
+        line = {name: value for name, value in line.items() if not math.isnan(value)}  # such as a mean of no scores
+        state.line = line
+        self.monitor.check_iteration(line, warnings)
+        if self.run.display is not None:
+            self.run.display.iteration(state.iteration, shown, {"gen/score/train %": self.clock.shares()})
+
+    def store_responses(
+        self,
+        samples: Sequence[Sample],
+        scores: Scores | None,
+        columns: Mapping[str, Sequence[Any]],
+        has_own_files: bool = False,
+    ) -> None:
+        """Store the responses of the iteration that has just finished, with further columns, and show some if due.
+
+        Args:
+            has_own_files: The stage keeps them in samples/ itself.
+        """
+        if self._rollout_log is None or self.log is None:
+            return
+        self.models.log_inputs(samples)
+        iteration = self.state.iteration
+        rows = partial(response_rows, self.config, self.models.format, samples, scores, columns)
+        self._rollout_log.write(iteration, rows())
+        every = self.config.logging.log_samples_every
+        if every and (iteration - 1) % every == 0:
+            if not has_own_files:
+                write_samples(self.run.run_dir, "iteration", iteration - 1, rows())
+            show_samples(samples, columns, iteration, self.run, self.log)
+
+    def _trainer_state(self) -> TrainerState:
+        """How far training is, for reward functions."""
+        epoch = self.state.cursor / len(self.generator.prompts)
+        return TrainerState(self.state.iteration, self.config.iterations.num_iterations, epoch)
+
+    def _add_time(self, phase: str) -> None:
+        """Add the time since the last lap to the line of metrics that is still to be written, if there is one.
+
+        The perf/..._s of a line thus add up to the wall time since the line before, and to the growth of `seconds`.
+        """
+        state = self.state
+        seconds = self.clock.split()
+        if state.line is not None:
+            state.seconds += seconds
+            state.line[f"perf/{phase}_s"] = state.line.get(f"perf/{phase}_s", 0.0) + seconds
+            state.line["seconds"] = round(state.seconds, 3)
+
+    def _counters(self) -> dict[str, Any]:
+        """The counters that every line of metrics.jsonl has."""
+        state = self.state
+        return {
+            "step": state.iteration,
+            "episode": state.episodes,
+            "epoch": round(state.cursor / len(self.generator.prompts), 6),
+            "tokens": state.tokens,
+            "num_tokens": state.tokens,
+            "samples": state.episodes,
+            "seconds": round(state.seconds, 3),
+        }
+
+    # --- evaluations
+
+    def _generate_ahead(self, generate: GenerateAhead | None) -> None:
+        """Generate the held-out responses together with the next batch, so that both wait for one longest response.
+
+        A run that resumes after the evaluation does so too, since the other rows affect a batch's rounding and lag.
+        """
+        self.ahead = {}
+        self._held_out_samples = []
+        jobs = self.held_out.jobs
+        if generate is None or not jobs or not self.config.generates_ahead:
+            return
+        if self.monitor.is_last or self.state.is_training or not self.monitor.is_scheduled(len(jobs)):
+            return
+        self.clock.lap("other")
+        self.ahead = generate(jobs)
+        self._held_out_samples = [self.ahead.pop(key) for key in jobs]
+        self.clock.lap("generate")
+
+    def _evaluate_if_due(self) -> None:
+        """Evaluate if it is time to, then log the last iteration. Raises StopRequested; may then be called again."""
+        state = self.state
+        if (self.eval_prompts or self.tax_meter is not None) and self.monitor.is_due(len(self.eval_prompts)):
+            self.run.announce("evaluating")
+            with restoring_generators(self.run.ranks.device):
+                metrics = self.evaluate()
+            self._note_evaluation(metrics)
+            state.line = (state.line or {}) | self._counters() | metrics
+            self._add_time("eval")
+        if state.line is not None:
+            if self.log is not None:
+                self.log.write(state.line)
+            state.line = None
+
+    def evaluate(self) -> dict[str, float]:
+        """Return the eval_... metrics of held-out prompts and text, the same on every rank. Raises StopRequested."""
+        metrics = {}
+        if self.eval_prompts:
+            samples = self._held_out_samples or self.held_out.generate()
+            metrics = self.held_out.measure(samples, self.state)
+            metrics |= self.reference_metrics(samples)
+        if self.tax_meter is not None:
+            metrics |= tax_metrics(self.tax_meter, self.models.policy, self.state.iteration)
+        return metrics
+
+    def reference_metrics(self, samples: Sequence[Sample]) -> dict[str, float]:
+        """A stage's own metrics that compare the policy with its reference on held-out responses."""
+        return {}
+
+    def _note_evaluation(self, metrics: dict[str, float]) -> None:
+        """Print an evaluation, check it for alarms, and save the weights if they may be needed."""
+        state = self.state
+        if self.run.display is not None:
+            show_evaluation(self.run.display, self.config.selection, state, metrics)
+        self.monitor.check_evaluation(metrics, self._save_weights)
+        if state.iteration in (state.best_step, state.sound_step):
+            state.sound_probe = self._measure_probe() if state.probe else []
+        if state.iteration == state.best_step:
+            state.best_probe = state.sound_probe
+
+    def _save_weights(self, other_step: int | None) -> bool:
+        plan = self.config.selection
+        is_optional = other_step is not None or (plan is not None and plan.chooses)
+        return self.checkpointer.keep_weights(self._policy_weights, self.state.iteration, other_step, is_optional)
+
+    # --- the end
+
+    def finish(self, summary: Sequence[str], advice: str) -> dict[str, float]:
+        """Choose the result, save the models, plot the metrics and close the manifest.
+
+        Args:
+            summary: Metrics of the result's iteration that the manifest also gets.
+            advice: What to change if the policy has hardly moved.
+
+        Returns:
+            The final metrics.
+        """
+        run = self.run
+        state = self.state
+        delivery = Delivery(self.models, state)
+        metrics = delivery.metrics
+        run.stop_progress()
+        with self.checkpointer.saving_on_failure():
+            delivery.check(self._measure_probe, advice)
+        policies = delivery.policies(self.checkpointer.load_weights)
+        findings: list[str] = []
+
+        def describe(written: list[str]) -> dict[str, Any]:
+            update_stored_values(self.config, state, run.run_dir)
+            run.show_results(metrics, summary, kept_step=delivery.kept_step)
+            findings[:] = report_findings(run, delivery.outcome.iteration, state.iteration)
+            return {"output": self.models.writers[POLICY].output(), "metrics": metrics, "selection": delivery.selection}
+
+        written = self.checkpointer.finalize(
+            self.models.outputs(policies),
+            describe,
+            outdated=(LAST, BEST, SOUND, AVERAGED),
+            keeps_final_state=self.config.models.keeps_final_state and not state.halted,
+            required=delivery.required,
+        )
+        if run.ranks.is_main:
+            delivery.show(written, findings)
+        return metrics
+
+
+def _require_agent_turns(samples: Sequence[Sample]) -> None:
+    """Raise RunFailed if an agent got no turn for any of several prompts, since one bad row cannot explain that."""
+    records = [sample.episode and sample.episode.agent for sample in samples]
+    num_prompts = len({sample.prompt.row_number for sample in samples})
+    if num_prompts > 1 and all(record and not (record.num_turns or record.failure) for record in records):
+        raise RunFailed(
+            f"environment.agent: every request of the first {len(samples)} episodes was rejected, so there is nothing"
+            " to train on. The warning above gives the reason, and --dry-run checks your correction"
+        )

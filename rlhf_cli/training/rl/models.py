@@ -1,0 +1,397 @@
+"""The models of a run that generates responses: the policy, its reference, the reward models, and any critic.
+
+With sharing=separate, each model has its own weights, except that a LoRA policy's reference is its own base. With
+sharing=hydra, all are adapters on one frozen base; see models/lora/adapter.py.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+from transformers import PreTrainedModel
+
+from rlhf_cli.data.sample import Sample
+from rlhf_cli.models import long_rope
+from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.heads.reward_head import ScoreScale
+from rlhf_cli.models.load import num_positions, resolve_dtype, turn_off_dropout
+from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing, planned_recomputation
+from rlhf_cli.models.router import enable_router_loss
+from rlhf_cli.models.sampled_ids import accept_sampled_ids
+from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
+from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.options.schema import RewardSourceConfig, RlConfig
+from rlhf_cli.options.schema.reward import source_names
+from rlhf_cli.reward.model.info import RewardModelInfo
+from rlhf_cli.reward.model.source import ModelSource, load_classifier
+from rlhf_cli.reward.rewards import Rewards, open_rewards
+from rlhf_cli.reward.source import response_format
+from rlhf_cli.rollout.engine import BuiltinEngine, EngineName, RolloutEngine
+from rlhf_cli.rollout.vllm.client import LearnerClient
+from rlhf_cli.runtime import engine as engines
+from rlhf_cli.runtime import zero_state
+from rlhf_cli.runtime.checkpoint import CheckpointPart
+from rlhf_cli.runtime.distributed import GENERATION, SCORING, memory_phase
+from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
+from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
+from rlhf_cli.runtime.zero_state import Ema
+from rlhf_cli.training.plan.rl.sources import (
+    AT_REST,
+    CriticSource,
+    check_lengths,
+    find_critic,
+    find_paths,
+    frozen_placement,
+    reference_placement,
+)
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, rl_inputs, show_inputs
+from rlhf_cli.training.run.model.end_tokens import find_end_tokens
+from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
+from rlhf_cli.training.run.model.start import Start, find_start, load_base, load_reference, make_trainable
+from rlhf_cli.training.run.model.untrained_tokens import warn_of_untrained_tokens
+from rlhf_cli.training.run.model.writer import ModelWriter
+from rlhf_cli.training.run.revisions import pinned
+from rlhf_cli.training.run.saving.contents import (
+    Output,
+    Weights,
+    WeightSource,
+    engine_part,
+    engine_weights,
+    with_replaced,
+)
+from rlhf_cli.training.run.session import Run
+
+# Directories in a checkpoint, and in a run beside model/.
+POLICY = "policy"
+CRITIC = "critic"
+AVERAGE = "ema"
+
+
+class Models:
+    """The loaded models of a run. All ranks create it together.
+
+    Args:
+        checkpoint: The directory from which the caller will load `parts`.
+
+    Attributes:
+        bundle: The policy's tokenizer and template, which the reference and the critic share.
+        format: What the policy's tokens mean.
+        reference: Frozen; call it inside its `gathered()`.
+        ends: The end tokens to reconcile when the policy is compared with the reference.
+        rewards: The reward sources; use them inside `scoring()`.
+        average: The moving average of the policy's weights, if there is one.
+        positions: The shortest context length of the policy, the critic and the reference.
+        num_read: The parameters of the reference and the reward models that each token is multiplied with.
+        writers: Save the policy and the critic, by name.
+
+    Raises:
+        ModelError: A model is missing, is of the wrong kind, or does not fit the others.
+    """
+
+    def __init__(self, config: RlConfig, bundle: TokenizerBundle, run: Run[RlConfig], checkpoint: Path | None = None):
+        self.config = config
+        self.bundle = bundle
+        self.format = response_format(bundle.tokenizer, bundle.template)
+        self.run = run
+        self.num_read = 0
+        self._has_logged_inputs = False
+        self.processor = bundle.used_processor
+        self._handed_over = run.run_dir / ".vllm"
+        if run.ranks.is_main:  # a start that was killed may have left it
+            shutil.rmtree(self._handed_over, ignore_errors=True)
+        self.engine_name = cast(EngineName, config.generation.engine)  # the memory plan has replaced `auto`
+        self.writers: dict[str, ModelWriter] = {}
+        self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
+        self._start = find_start(config.model.path, config.model.revision)
+        policy_path, reference = find_paths(config, bundle)
+        self.ends = find_end_tokens(config, bundle, run.say)
+        critic = find_critic(config, bundle, policy_path)
+        self._base: PreTrainedModel | None = None  # with LoRA the policy's, without the adapter; others may read it
+        self._initial_policy: nn.Module | None = None  # with LoRA: `_base`, and the adapter to start from
+        self._checkpoint = checkpoint
+        self.is_resumed = checkpoint is not None
+        self.policy = self._load_policy()
+        self.critic = None if critic is None else self._load_critic(critic)
+        self.reference = self._load_reference(reference)
+        self.frozen_rewards: list[FrozenModel] = []
+        self.rewards = open_rewards(config.reward, run.ranks.device, self._load_reward_model)
+        for source in self.rewards.sources:
+            if isinstance(source, ModelSource) and config.train.share_prompts == "never":
+                source.may_share = False
+        for name, about in self.rewards.descriptions.items():
+            run.say(f"{name}: {about}")
+        modules = [model.module for model in (self.policy, self.critic, self.reference) if model is not None]
+        self.positions = min(num_positions(plain_model(module).config) for module in modules)
+        check_lengths(config, plain_model(self.policy.module).config, self.positions)
+        if self.engine_name == "vllm":
+            long_rope.follow_vllm(self.policy.module, self._max_length)
+            if not config.models.has_teacher:
+                long_rope.follow_vllm(self.reference.module, self._max_length)
+        self.average: Ema | None = None
+        if config.models.ema_decay is not None:
+            self.average = Ema(self.policy, config.models.ema_decay)
+
+    @cached_property
+    @memory_phase(GENERATION)
+    def rollout_engine(self) -> RolloutEngine:
+        """The engine that generates the policy's responses, started on first use. All ranks ask for it together."""
+        config = self.config
+        tokenizer = self.bundle.tokenizer
+        if self.engine_name == "own":
+            return BuiltinEngine(partial(engines.gathered_for_generation, self.policy), tokenizer, config.train.seed)
+        self.run.say("starting vLLM; runs with it are not bitwise reproducible")
+        for engine in self.trained:
+            zero_state.allocate_moments(engine)
+        length = self._max_length
+        # A resumed run must not replay the sampling noise of the first iterations.
+        seed = [config.train.seed, *(self._checkpoint.name.encode() if self._checkpoint else ())]
+        return LearnerClient(
+            self.policy, tokenizer, config.generation, self._handed_over, length, seed, self._offloaded, self.processor
+        )
+
+    @property
+    def _max_length(self) -> int:
+        config = self.config
+        return config.data.max_prompt_length + config.environment.num_extra_tokens + config.generation.max_new_tokens
+
+    @property
+    def trained(self) -> list[Engine]:
+        return [engine for engine in (self.policy, self.critic) if engine is not None]
+
+    @contextmanager
+    def _offloaded(self) -> Iterator[None]:
+        """Inside, the trainer's state is in CPU memory if generation.vllm.offload_trainer is set."""
+        with ExitStack() as stack:
+            if self.config.generation.vllm.offload_trainer:
+                for engine in self.trained:
+                    stack.enter_context(engines.offloaded(engine))
+            yield
+
+    @property
+    def pad_id(self) -> int:
+        return int(self.bundle.tokenizer.pad_token_id)
+
+    @property
+    def vocab_size(self) -> int:
+        """Rows of the policy's embeddings, which may be more than the tokenizer has tokens."""
+        return int(plain_model(self.policy.module).config.get_text_config().vocab_size)
+
+    @contextmanager
+    def scoring(self, is_held_out: bool = False) -> Iterator[Rewards]:
+        """`rewards`, their models with gathered weights. All ranks enter and leave; inside, the engines must
+        not be called. Models that are held_out_only are gathered only if `is_held_out`."""
+        sources = [source for source in self.config.reward.sources if source.is_model]
+        with memory_phase(SCORING), ExitStack() as stack:
+            for source, model in zip(sources, self.frozen_rewards, strict=True):
+                if is_held_out or not source.held_out_only:
+                    stack.enter_context(model.gathered())
+            yield self.rewards
+
+    def log_inputs(self, samples: Sequence[Sample]) -> None:
+        """Log an example of what each model has read, once after each start."""
+        if samples and not self._has_logged_inputs:
+            self._has_logged_inputs = True
+            for_teacher = self.ends.for_reference(samples[0])
+            rows = rl_inputs(self.config, self.format, self.rewards.sources, samples, for_teacher)
+            show_inputs(self.run.display, EXAMPLE, rows, is_detail=True)
+
+    def source_weights(self) -> dict[str, float]:
+        """Return the weight of each source's raw score, after any normalization by a model's stored statistics."""
+        settings = self.config.reward.sources
+        weights = {}
+        for name, options, source in zip(source_names(settings), settings, self.rewards.sources, strict=True):
+            moments = source.info.moments if isinstance(source, ModelSource) else None
+            weights[name] = options.weight / (moments[1] if moments else 1.0)
+        return weights
+
+    @property
+    def value_scale(self) -> ScoreScale:
+        """How the critic head's output becomes a value, in this run and in the critic/ that it saves."""
+        assert self.critic is not None
+        return reward_head.score_scale(plain_model(self.critic.module).config)
+
+    @value_scale.setter
+    def value_scale(self, scale: ScoreScale) -> None:
+        assert self.critic is not None
+        reward_head.set_score_scale(plain_model(self.critic.module).config, scale)
+        reward_head.set_score_scale(self.writers[CRITIC].config, scale)
+
+    def parts(self, with_moments: bool = True) -> dict[str, CheckpointPart]:
+        """What a checkpoint holds of the models, by directory."""
+        parts = {POLICY: engine_part(self.policy, with_moments)}
+        if self.critic is not None:
+            parts[CRITIC] = engine_part(self.critic)
+        if self.average is not None:
+            parts[AVERAGE] = CheckpointPart(
+                self.average.export_state, self.average.import_state, self.average.num_bytes
+            )
+        return parts
+
+    def outputs(self, policies: Mapping[str, Mapping[str, Tensor] | None]) -> dict[str, Output]:
+        """Return the models to save by directory: these policies, and the critic if there is one.
+
+        Args:
+            policies: Trained weights by directory, or None for the current ones. Only rank 0 needs the tensors.
+        """
+        write = partial(self.writers[POLICY].write, model=self.policy.module)
+        outputs = {name: Output(partial(self._gather_policy, trained), write) for name, trained in policies.items()}
+        if self.critic is not None:
+            outputs[CRITIC] = Output(self._gather_critic, partial(self.writers[CRITIC].write, model=self.critic.module))
+        return outputs
+
+    def output_bytes(self, num_policies: int) -> int:
+        """Return the disk space for this many policies, and the critic if there is one."""
+        critic_bytes = 0 if self.critic is None else self._saved_weights(CRITIC).num_bytes
+        return num_policies * self._saved_weights(POLICY).num_bytes + critic_bytes
+
+    def _saved_weights(self, role: str) -> WeightSource:
+        engine = self.critic if role == CRITIC else self.policy
+        assert engine is not None
+        return engine_weights(engine, only_trainable=self.writers[role].base is not None)
+
+    def _gather_policy(self, trained: Mapping[str, Tensor] | None) -> Weights:
+        return with_replaced(self._saved_weights(POLICY).gather(), trained or {})
+
+    def _gather_critic(self) -> Weights:
+        weights = self._saved_weights(CRITIC).gather()
+        if self.writers[CRITIC].base is None:
+            return weights
+        # PEFT reads no scale, so the head itself is scaled. The writer stores the shift beside it.
+        factor = self.value_scale.factor
+        return {n: t * factor if reward_head.HEAD in n.split(".") else t for n, t in weights.items()}
+
+    def _load_policy(self) -> Engine:
+        config = self.config
+        start = self._start
+        num_tokens = len(self.bundle.tokenizer)
+        continued = config.models.continued_run
+        if continued is not None:
+            delivered = find_start(continued, None)
+            start = start._replace(adapter=delivered.adapter) if config.lora.enabled else delivered
+        model = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens)
+        if config.lora.enabled:
+            self._base = shared_copy(model)
+        trained = make_trainable(model, config, start, self.run.say, num_tokens)
+        warn_of_untrained_tokens(trained, config, self.bundle, self.run, self.ends.policy)
+        prepare_expert_adapters(trained, self.run)  # before the snapshot, so that the reference rounds alike
+        self._initial_policy = self._base
+        if config.lora.enabled and self._start.adapter is not None:
+            initial = trained
+            if continued is not None:
+                initial = make_trainable(shared_copy(self._base), config, self._start, lambda _: None, num_tokens)
+                prepare_expert_adapters(initial, self.run)
+            self._initial_policy = frozen_snapshot(initial)
+        enable_router_loss(trained, config.model.router_aux_loss_coef, self.run.say)
+        return self._train(trained, POLICY, config.optim.lr, start.path, str(continued or config.model.path))
+
+    def _load_critic(self, origin: CriticSource) -> Engine:
+        config = self.config
+        num_tokens = len(self.bundle.tokenizer)
+        start = Start(origin.path, origin.revision, origin.adapter)
+        if config.models.shares_base:
+            assert self._base is not None, "checked by the schema"
+            base = reward_head.shared_classifier(self._base, None, config.train.seed)
+        else:
+            base = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens, classifier=True)
+        model = make_trainable(
+            base, config, start, lambda line: self.run.say(f"{CRITIC}: {line}"), skips_unmatched_patterns=True
+        )
+        prepare_expert_adapters(model, self.run)
+        accept_sampled_ids(model, self.processor)
+        if origin.scale is None:
+            reward_head.zero_score_head(model)
+        else:
+            reward_head.set_score_scale(plain_model(model).config, origin.scale)
+        return self._train(model, CRITIC, config.models.critic_lr or config.optim.lr, origin.path, origin.about)
+
+    def _train(self, model: nn.Module, name: str, lr: float, path: str, about: str) -> Engine:
+        """Put POLICY or CRITIC under an engine. path: what an adapter belongs to."""
+        config = self.config
+        ranks = self.run.ranks
+        if config.model.gradient_checkpointing:
+            enable_gradient_checkpointing(plain_model(model), config.model.recomputed_fraction)
+        if config.model.tiled_mlp:
+            enable_tiled_mlp(model)
+        (enable_loss if name == POLICY else reward_head.enable_scores)(model)
+        enable_images(model, self.processor, config.model.train_vision != "none", is_sampled=True)
+        saved_config = turn_off_dropout(model)
+        self.writers[name] = ModelWriter(self.bundle, path if config.lora.enabled else None, saved_config)
+        steps = None if self._checkpoint is None else zero_state.saved_steps(self._checkpoint / name)
+        groups = engines.param_groups(model, config.optim.weight_decay, steps)
+        optim = replace(config.optim, lr=lr)
+        recomputation = planned_recomputation(config.model.gradient_checkpointing)
+        engine = engines.make_engine(model, groups, optim, config.deepspeed, self.dtype, ranks, recomputation)
+        engine.module.train()  # gradient checkpointing works in training mode only; dropout is off
+        trainable, total = count_parameters(engine.module)
+        precision = str(self.dtype).removeprefix("torch.")
+        self.run.say(f"{name}: {about}; {trainable:,} of {total:,} parameters are trained, {precision}")
+        return engine
+
+    def _load_reference(self, path: str | None) -> FrozenModel:
+        """path: None = the policy's base, with the adapter that the policy starts from if there is one."""
+        settings = self.config.model
+        start = self._start
+        ranks = self.run.ranks
+        if path is None:
+            assert self._initial_policy is not None
+            enable_loss(self._initial_policy)
+            enable_images(self._initial_policy, self.processor, is_sampled=True)
+            self.num_read += multiplied_parameters(self._initial_policy).total
+            adapter = "without the adapter" if start.adapter is None else f"with the adapter {start.adapter}"
+            self.run.say(f"reference: the policy's base, {adapter}")
+            return FrozenModel(self._initial_policy, "keep", ranks)
+        if self.config.models.reference is not None:
+            start = find_start(self.config.models.reference, None)
+            settings = pinned(replace(settings, path=start.path, revision=start.revision), self.run.run_dir, ranks)
+            start = start._replace(revision=settings.revision)
+
+        def load(device: torch.device) -> nn.Module:
+            model = load_reference(start, settings, self.dtype, device, len(self.bundle.tokenizer))
+            enable_loss(model)
+            accept_sampled_ids(model, self.processor)
+            enable_images(model, self.processor, is_sampled=True)
+            self.num_read += multiplied_parameters(model).total
+            return model
+
+        placement = reference_placement(self.config, ranks.world_size, ranks.device.type == "cuda")
+        self.run.say(f"{self.config.models.reference_role}: {start.adapter or path}, {AT_REST[placement]}")
+        return load_frozen(load, placement, ranks)
+
+    def _load_reward_model(self, source: RewardSourceConfig, info: RewardModelInfo, device: torch.device) -> nn.Module:
+        """The model behind a reward source, as reward.model asks for it: over the policy's frozen base
+        (sharing=hydra), or with weights of its own."""
+        hydra = self.config.models.shares_base
+        on_base = hydra and info.found.base is not None
+        if hydra and not on_base:
+            self.run.say(f"{source.path}: loaded separately, because it is not an adapter on the shared base")
+
+        def load(place: torch.device) -> nn.Module:
+            model: nn.Module
+            if on_base:
+                assert self._base is not None
+                classifier = reward_head.shared_classifier(self._base, info.labels or None, 0)
+                model = load_adapter(classifier, info.found.path)
+            else:
+                model = load_classifier(with_resolved_dtype(source, device), info, place)
+            if not source.held_out_only:
+                self.num_read += multiplied_parameters(model).total  # before the weights are sharded
+            return model
+
+        placement = "keep" if on_base else frozen_placement(self.config, self.run.ranks.world_size)
+        frozen = load_frozen(load, placement, self.run.ranks)
+        frozen.phase = SCORING
+        self.frozen_rewards.append(frozen)
+        return frozen.module

@@ -1,0 +1,144 @@
+"""Run the models of a run over samples, without gradients. The ranks share the work, and all get the results.
+
+Shapes: R responses, T sampled tokens of the longest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rlhf_cli.data.sample import Sample
+from rlhf_cli.ops.kl import MIN_RESPONSES
+from rlhf_cli.options.schema import RewardMaximizingConfig
+from rlhf_cli.runtime.compiled.probe import compile_model
+from rlhf_cli.training.rl.forward import (
+    ResponseBatch,
+    gather_tokens,
+    measure_tokens,
+    predict_outcomes,
+    predict_tokens,
+    response_batches,
+)
+from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.rl.sharing import choose_batching, prepare_models
+from rlhf_cli.training.run.data.images import check_image_inputs
+
+RESPONSES_PER_KL_SAMPLE = 16
+MIN_KL_SAMPLES = 4
+MIN_DISTANCE = 1e-3  # nats per token: over a hundred times the rounding between two ways to compute them in fp32
+
+
+class ForwardPasses:
+    """The passes of one run, which all use the same micro-batch settings. All ranks create it together."""
+
+    def __init__(self, models: Models):
+        self.models = models
+        self.config = models.config
+        self.run = models.run
+        _compile(models)
+        check_image_inputs(models.policy.module, models.policy.forward, self.run.ranks)
+        prepare_models(models)
+        self.batching = choose_batching(models)
+
+    def policy_and_reference(
+        self, samples: Sequence[Sample], temperature: float | None = None, known: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
+        """Log-probabilities under both, (R, T) each. Raises StopRequested.
+
+        Args:
+            temperature: None = that of the rollout.
+            known: The policy's, up to rounding. They save its pass once it has moved away from the reference. Equal
+                weights must give a KL of exactly zero, since whitening would turn rounding errors into advantages.
+        """
+        temperature = temperature or self.config.generation.temperature
+        if self.models.ends.ids:
+            logprobs, ref_logprobs = self.with_merged_ends(samples, temperature, range(len(samples)))
+        else:
+            with self.models.reference.gathered() as call:
+                ref_logprobs = self.logprobs(call, samples, temperature)
+            self.run.raise_if_stop_requested()
+            num_tokens = sum(sample.num_sampled for sample in samples)
+            if known is not None and (known - ref_logprobs).abs().sum() > MIN_DISTANCE * num_tokens:
+                return known, ref_logprobs
+            logprobs = self.logprobs(self.models.policy.forward, samples, temperature)
+        self.run.raise_if_stop_requested()
+        return logprobs, ref_logprobs
+
+    @torch.no_grad()
+    def with_merged_ends(
+        self, samples: Sequence[Sample], temperature: float, rows: Sequence[int]
+    ) -> tuple[Tensor, Tensor]:
+        """Log-probabilities of the responses `rows` under the policy and the reference, (R, T) each.
+
+        The reference's probability of ending is divided among the end tokens in the policy's proportions. Their ratio
+        is thus that of ending at all, while the policy's values stay comparable with the generation engine's.
+        """
+        models = self.models
+        ranks = self.run.ranks
+
+        def measure(call: Callable[..., Any], read: Sequence[Sample], is_reference: bool) -> list[Tensor]:
+            call = partial(call, sequence_group=ranks.sequence)
+            batches = list(response_batches(read, rows, models.pad_id, self.batching, ranks))
+            results = [predict_outcomes(call, batch, temperature, models.ends, is_reference) for batch in batches]
+            return [gather_tokens(zip(batches, part, strict=True), read, ranks) for part in zip(*results, strict=True)]
+
+        logprobs, outcomes = measure(models.policy.forward, samples, is_reference=False)
+        with models.reference.gathered() as call:
+            _, ref_outcomes = measure(call, list(map(models.ends.for_reference, samples)), is_reference=True)
+        return logprobs, logprobs + (ref_outcomes - outcomes)
+
+    def logprobs(
+        self, call: Callable[..., Any], samples: Sequence[Sample], temperature: float, rows: Iterable[int] | None = None
+    ) -> Tensor:
+        """Log-probabilities of the responses' tokens, (R, T); see predict_tokens and measure_tokens."""
+        call = partial(call, sequence_group=self.run.ranks.sequence)  # a frozen model has no engine to say so
+        return self.measure(lambda batch: predict_tokens(call, batch, temperature).logprobs, samples, rows)
+
+    @torch.no_grad()
+    def logprobs_and_entropy(self, samples: Sequence[Sample]) -> tuple[Tensor, Tensor]:
+        """The policy's log-probability and entropy at each token, at the sampling temperature; (R, T) each."""
+        ranks = self.run.ranks
+        batches = list(response_batches(samples, range(len(samples)), self.models.pad_id, self.batching, ranks))
+        temperature = self.config.generation.temperature
+        results = [predict_tokens(self.models.policy.forward, batch, temperature) for batch in batches]
+        logprobs = gather_tokens(zip(batches, (result.logprobs for result in results), strict=True), samples, ranks)
+        entropy = gather_tokens(zip(batches, (result.entropy for result in results), strict=True), samples, ranks)
+        return logprobs, entropy
+
+    def measure(
+        self, measure: Callable[[ResponseBatch], Tensor], samples: Sequence[Sample], rows: Iterable[int] | None = None
+    ) -> Tensor:
+        """(R, T), see measure_tokens."""
+        return measure_tokens(measure, samples, self.models.pad_id, self.batching, self.run.ranks, rows)
+
+
+def num_kl_samples(config: RewardMaximizingConfig, num_responses: int) -> int:
+    """How many of an iteration's responses the reference scores where KL is only monitored."""
+    wanted = config.algorithm.kl_samples
+    if wanted == "legacy":
+        return config.legacy_kl_samples
+    if wanted is None:
+        # Filters and discarding rules can make the estimate negative, and the alarm for that needs more responses.
+        is_filtered = config.generation.filters or config.reward.discarding
+        wanted = max(MIN_RESPONSES if is_filtered else MIN_KL_SAMPLES, num_responses // RESPONSES_PER_KL_SAMPLE)
+    return min(wanted, num_responses)
+
+
+def _compile(models: Models) -> None:
+    """Apply model.compile to the trained models, and to the reference so that it rounds like the policy."""
+    run = models.run
+    setting = models.config.model.compile
+    compile_one = partial(compile_model, setting=setting, ranks=run.ranks, say=run.say)
+    is_compiled = compile_one(models.policy.module, models.policy.forward, name="policy")
+    run.update_manifest(compiled=is_compiled)
+    if not is_compiled:
+        return
+    if models.critic is not None:
+        compile_one(models.critic.module, models.critic.forward, name="critic")
+    with models.reference.gathered() as call:
+        compile_one(models.reference.module, call, name=models.config.models.reference_role)

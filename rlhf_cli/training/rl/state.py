@@ -1,0 +1,114 @@
+"""The state of the RL loop between iterations."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from rlhf_cli.training.rl.evaluation.record import Evaluation
+from rlhf_cli.training.rl.evaluation.signs import Baseline
+
+
+@dataclass
+class RlState:
+    """The state that a checkpoint stores beside the weights and the optimizer. The names are part of its format.
+
+    Attributes:
+        data_digest: Identifies the data that the run started with.
+        version: Of this format; compat/rl_state.py converts earlier ones. 3 differs only in its scores.
+        iteration: Finished iterations.
+        steps: Optimizer steps so far.
+        cursor: Prompts taken so far.
+        episodes, tokens: Responses so far, and their sampled tokens.
+        watched: The metrics that alarms compare, for the first iteration and the latest ones.
+        raised: The names of the alarms that have been raised.
+        halted: An alarm has ended the run.
+        line: The last iteration's metrics, while they wait for its evaluation.
+        evaluated: The iteration after which the last evaluation ran; -1 before the first.
+        first_eval, last_eval, best_eval, sound_eval: The metrics of these evaluations.
+        best_step: The iteration of the best evaluation, whose weights are kept.
+        sound_step: The iteration of the last eligible evaluation, whose weights are kept too.
+        training_baseline, eval_baseline: The signs of collapse in the first iteration and the first evaluation.
+        needs_evaluation: The last iteration has raised a new alarm, or has moved the KL far enough.
+        evaluated_kl: The KL in training when that last happened, less its standard error.
+        evaluated_on_change: The last iteration that was evaluated because of `needs_evaluation`; -1 if none was.
+        lost_steps: The iterations of eligible policies whose weights could not be saved.
+        symptoms: The keys of `find_symptoms` that every iteration so far has had.
+        task_moments: The statistics of all training scores so far, for each weighted source with a `where`.
+        probe: A few responses on which the policy's movement is measured; see training/rl/evaluation/movement.py.
+        first_probe, best_probe, sound_probe: Their log-probabilities under the initial policy and the two kept ones.
+        num_code_changes: How many of the manifest's `code_changes` precede this state.
+        evaluations: The results by prompt of every evaluation.
+        moments, eval_moments: The statistics of running normalization, in training and from the first evaluation.
+        unedited: The first of them if resume=edited has dropped them. Its reward models' scores still hold.
+        tax_baseline: See training/supervised/tax.py.
+        initial_tax_loss: Stands in for it if only the mean loss of the initial policy is known.
+    """
+
+    data_digest: str
+    version: int = 4
+    iteration: int = 0
+    steps: int = 0
+    cursor: int = 0
+    episodes: int = 0
+    tokens: int = 0
+    seconds: float = 0.0
+    watched: list[dict[str, float]] = field(default_factory=list)
+    raised: list[str] = field(default_factory=list)
+    halted: bool = False
+    line: dict[str, Any] | None = None
+    evaluated: int = -1
+    first_eval: dict[str, float] = field(default_factory=dict)
+    last_eval: dict[str, float] = field(default_factory=dict)
+    best_eval: dict[str, float] = field(default_factory=dict)
+    best_step: int | None = None
+    sound_step: int | None = None
+    sound_eval: dict[str, float] = field(default_factory=dict)
+    training_baseline: Baseline | None = None
+    eval_baseline: Baseline | None = None
+    needs_evaluation: bool = False
+    evaluated_kl: float = 0.0
+    evaluated_on_change: int = -1
+    lost_steps: list[int] = field(default_factory=list)
+    symptoms: list[str] = field(default_factory=list)
+    task_moments: dict[str, dict[str, Any]] = field(default_factory=dict)
+    probe: list[dict[str, Any]] = field(default_factory=list)
+    first_probe: list[float] = field(default_factory=list)
+    best_probe: list[float] = field(default_factory=list)
+    sound_probe: list[float] = field(default_factory=list)
+    num_code_changes: int = 0
+    evaluations: list[Evaluation] = field(default_factory=list)
+    moments: dict[str, Any] | None = None
+    eval_moments: dict[str, Any] | None = None
+    unedited: Evaluation | None = None
+    tax_baseline: dict[str, Any] | None = None
+    initial_tax_loss: float | None = None
+
+    @property
+    def number(self) -> int:
+        """The number in the name of its checkpoint."""
+        return self.iteration
+
+    @property
+    def num_scored_steps(self) -> int:
+        """The iterations for which the user's code has run."""
+        return self.iteration
+
+    @property
+    def is_training(self) -> bool:
+        """Whether an iteration was interrupted between two of its optimizer steps."""
+        return False
+
+    def forget_scores(self) -> None:
+        """Drop what must not be compared with the results of edited code."""
+        for name in ("reward", "reward_stderr"):
+            self.first_eval.pop(f"eval_{name}", None)
+            for metrics in self.watched:
+                metrics.pop(name, None)
+        self.unedited = self.unedited or next(iter(self.evaluations), None)
+        self.evaluations = []
+        self.best_eval = {}
+        self.best_step = None
+        self.lost_steps = []
+        self.moments = None
+        self.eval_moments = None

@@ -1,0 +1,245 @@
+"""Load the tokenizer, the chat template and the tokenized data of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from rlhf_cli.common.files import directory_aside
+from rlhf_cli.compat.added_pad import pad_as_started
+from rlhf_cli.compat.old_data import options_as_started
+from rlhf_cli.compat.score_tokens import token_as_started
+from rlhf_cli.compat.transcripts import template_as_started
+from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
+from rlhf_cli.data.prepare.feedback import prepare_feedback
+from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
+from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
+from rlhf_cli.data.render.score_token import (
+    OWN_TOKEN,
+    ScoreToken,
+)
+from rlhf_cli.data.render.templates import (
+    Template,
+    TemplateChoice,
+    as_trained,
+    describe,
+    named_template,
+    resolve_template,
+)
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.load import (
+    load_config,
+)
+from rlhf_cli.models.save import save_new_tokenizer
+from rlhf_cli.models.tokenizer import (
+    PAD,
+    add_extra_tokens,
+    load_tokenizer,
+    tokenizer_digest,
+    tokenizer_of,
+    train_tokenizer,
+)
+from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.models.vision.template import resolve_model_template
+from rlhf_cli.options.schema import (
+    FeedbackDataConfig,
+    LoadedModelConfig,
+    PreferenceDataConfig,
+    PromptDataConfig,
+    SupervisedConfig,
+)
+from rlhf_cli.options.schema.data import TokenSourceConfig
+from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
+from rlhf_cli.runtime.distributed import local_first, long_work
+from rlhf_cli.store.artifacts import find
+from rlhf_cli.training.run.data.leakage import eval_rows_seen, record_prompts
+from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank
+from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
+from rlhf_cli.training.run.data.shown_inputs import FIRST_ROW, show_inputs, training_inputs
+from rlhf_cli.training.run.session import Run
+
+Dataset = PreparedText | PreparedComparisons
+
+
+class TokenizerBundle(NamedTuple):
+    """A tokenizer and the template of its dialogues. new_tokens: added to a pretrained tokenizer, and to be learnt.
+    processor: of images; None for a model that is trained from scratch.
+    has_images, image_tokens: of the data, and the most in a row; see `training.images.for_data`.
+    score_token: where `rlhf rm` reads the score."""
+
+    tokenizer: Any
+    template: Template
+    new_tokens: int
+    processor: Processor | None = None
+    has_images: bool = False
+    image_tokens: int = 0
+    score_token: ScoreToken = OWN_TOKEN
+
+    @property
+    def used_processor(self) -> Processor | None:
+        """None unless the run's data has images."""
+        return self.processor if self.has_images else None
+
+
+def load_tokenizer_bundle(
+    config: SupervisedConfig, run_dir: Path, run: Run | None, expects_images: bool | None = None
+) -> TokenizerBundle:
+    """The tokenizer, loaded, or trained on the training rows and kept in the run directory. run: None in a dry run."""
+    settings = config.model.tokenizer
+    if settings.train == "none":
+        return pretrained_tokenizer_bundle(config.model, config.data, run, config.HAS_SCORE_HEAD, expects_images)
+    folder = run_dir / "tokenizer"
+    with nullcontext() if run is None else long_work():  # the other ranks wait for the files
+        if (run is None or run.ranks.is_main) and not folder.is_dir():
+            template = named_template(config.data.template)
+            read_texts: Any = comparison_texts if isinstance(config.data, PreferenceDataConfig) else train_texts
+            trained = train_tokenizer(settings.train, read_texts(config.data, template), settings.vocab_size)
+            with directory_aside(folder) as aside:
+                save_new_tokenizer(trained, aside)
+    tokenizer = load_tokenizer(folder)
+    new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
+    return TokenizerBundle(tokenizer, _as_started(resolve_template(config.data, None, tokenizer), run), new_tokens)
+
+
+def pretrained_tokenizer_bundle(
+    model: LoadedModelConfig,
+    template: TemplateChoice,
+    run: Run | None = None,
+    scores: bool = False,
+    expects_images: bool | None = None,
+) -> TokenizerBundle:
+    """What comes with a model, or what it names instead. run: None in a dry run; scores: whether the model will score
+    texts, see ensure_pad; expects_images: see resolve_model_template."""
+    settings = model.tokenizer if isinstance(model, ModelConfig) else TokenizerConfig()
+    source = settings.path or model.path
+    assert source is not None, "checked by the schema"
+    found = find(source, "policy", "reward")
+    revision = None if settings.path else model.revision  # it names a state of model.path only
+    # Else an encoder is refused for its tokenizer; local ones were looked at before.
+    if not (settings.path or found.is_local):
+        (reward_head.load_reward_config if scores else load_config)(found.path, revision, model.trust_remote_code)
+    tokenizer = tokenizer_of(found, revision, model.trust_remote_code)
+    had_template = bool(tokenizer.chat_template)
+    run_dir = None if run is None else run.run_dir
+    token = token_as_started(model, tokenizer, template, run_dir) if scores else OWN_TOKEN
+    if pad_as_started(tokenizer, run_dir, apart=scores and token.pad_id != tokenizer.eos_token_id):
+        report = print if run is None else run.say
+        report(f"padding: the tokenizer has no usable pad token, so {PAD} is added ({len(tokenizer)} tokens)")
+    new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
+    stored = None if Path(found.path) == Path(source).expanduser() else found.manifest  # a run's, not its model/ alone
+    processor = None
+    if model.path:
+        processor = Processor(find(model.path, "policy", "reward") if settings.path else found, model.revision, model)
+    resolved = resolve_model_template(template, stored, tokenizer, processor, expects_images)
+    resolved = _as_started(as_trained(resolved, found.manifest), run)
+    if scores and tokenizer.chat_template and not had_template:  # it has its processor's now
+        token = token_as_started(model, tokenizer, template, run_dir)
+    return TokenizerBundle(tokenizer, resolved, new_tokens, processor, score_token=token)
+
+
+def _as_started(template: Template, run: Run | None) -> Template:
+    return template if run is None else template_as_started(template, run.run_dir, run.config)
+
+
+AddRows = Callable[[Any, TokenizerBundle], Any]  # appends training rows that a stage makes from the prepared ones
+
+
+def prepare_rows(
+    data: TokenSourceConfig, bundle: TokenizerBundle, report: Callable[[str], None], entry: Path | None = None
+) -> Any:
+    """PreparedText, or PreparedComparisons of pairs, rankings or labels. entry: open this cache entry instead."""
+    prepare: Any = prepare_text
+    if isinstance(data, PreferenceDataConfig):
+        prepare = partial(prepare_comparisons, score_token=bundle.score_token)
+    if isinstance(data, FeedbackDataConfig):
+        prepare = prepare_feedback
+    digest = tokenizer_digest(bundle.tokenizer)
+    return prepare(data, bundle.tokenizer, digest, bundle.template, report, entry, bundle.processor)
+
+
+def load_rows(data: TokenSourceConfig, bundle: TokenizerBundle, run: Run, role: Role | None = None) -> Any:
+    """Run `prepare_rows` on the first rank of each node; the others find the tokens in the cache.
+
+    role: under which the run records them, to resume on the same tokens; None if it does not train on them.
+    """
+
+    def prepare(options: TokenSourceConfig, entry: Path | None) -> Any:
+        return prepare_rows(options, bundle, run.say if run.ranks.is_main else print, entry)
+
+    data = options_as_started(data, run.run_dir)
+    if role is not None:
+        return load_on_all_ranks(run, role, data, prepare)
+    with local_first(run.ranks):
+        return prepare(data, None)
+
+
+def load_prompts(
+    data: PromptDataConfig, bundle: TokenizerBundle, run: Run, tools: ToolsOfRow | None = None
+) -> PreparedPrompts:
+    """The prompts that a run trains on, read by rank 0 for all."""
+
+    def prepare(options: PromptDataConfig, entry: Path | None) -> PreparedPrompts:
+        return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, entry, tools, bundle.processor)
+
+    run.announce("reading and tokenizing the prompts")
+    prompts = prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)
+    if run.ranks.is_main:
+        record_prompts(run.run_dir, prompts.train, prompts.eval)
+    return prompts
+
+
+def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]:
+    """What load_tokenizer_bundle and prepare_rows give.
+
+    The digests of what is trained on are kept in the run directory; evaluation rows that an earlier stage, or this one,
+    trains on are counted and reported.
+    """
+    run.announce("reading and tokenizing the data")
+    bundle = load_tokenizer_bundle(config, run.run_dir, run)
+    data = load_rows(config.data, bundle, run, "data")
+    run.update_manifest(**bundle.template.manifest_entries, data=data.info)
+    if isinstance(data, PreparedComparisons):
+        held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
+        run.say(f"{data.kind}: {len(data.train)} to train on, {held_out}")
+    run.say(describe_template(bundle, data))
+    show_inputs(run.display, FIRST_ROW, training_inputs(data, bundle.tokenizer, config.HAS_SCORE_HEAD), is_detail=True)
+    record_rows(data, run)
+    return bundle, data
+
+
+def record_rows(data: Dataset, run: Run) -> None:
+    """Keep the digests of the training rows, and report evaluation rows that this or an earlier run trains on."""
+    if run.ranks.is_main:
+        leaked = eval_rows_seen(run.run_dir, data)
+        if data.eval is not None:
+            run.update_manifest(eval_rows_seen=[entry._asdict() for entry in leaked])
+
+
+def describe_template(bundle: TokenizerBundle, data: Dataset) -> str:
+    """A line for people, with what is hardly ever meant."""
+    template = bundle.template
+    line = f"template: {describe(template)}"
+    if isinstance(data, PreparedText):
+        formats = {name for info in data.info for name in info["formats"]}
+        has_dialogues = bool(formats - {"text_only", "tokenized"})
+        if "tokenized" in formats:
+            line += "; it is saved with the model, but not applied to tokenized rows"
+    else:
+        has_dialogues = data.templated
+    if template.name == "none" and has_dialogues:
+        line += "; Human/Assistant transcripts stay as written, but otherwise" if template.keeps_transcripts else ";"
+        line += " prompt and response are joined without a separator (data.template=hh, chatml or alpaca adds one)"
+    return line
+
+
+def shown_text(bundle: TokenizerBundle, token_ids: np.ndarray) -> str:
+    """The text of tokens, with one image token in place of each run of them."""
+    if (processor := bundle.used_processor) is not None:
+        is_image = token_ids == processor.token_id
+        token_ids = token_ids[~(is_image & np.append(False, is_image[:-1]))]
+    return str(bundle.tokenizer.decode(token_ids.tolist()))

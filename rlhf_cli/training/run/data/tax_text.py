@@ -1,0 +1,81 @@
+"""Load the held-out text on which a run measures its alignment tax (`eval.tax_path`)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from rlhf_cli.common.notices import notify
+from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import DataConfig, PromptDataConfig, TrainingSourceConfig
+from rlhf_cli.options.schema.sections import TaxConfig
+from rlhf_cli.training.run.data.images import load_text
+from rlhf_cli.training.run.data.inputs import Dataset, TokenizerBundle
+from rlhf_cli.training.run.data.leakage import trained_digests
+from rlhf_cli.training.run.session import Run
+
+TAX_LENGTH = 1024  # tokens of a row that count. It is the same in all stages, so that their taxes are comparable.
+
+
+@dataclass
+class TaxDataConfig(DataConfig):
+    LENGTH_KEY = ""
+
+
+def load_tax_text(
+    settings: TaxConfig,
+    own: TrainingSourceConfig | PromptDataConfig,
+    bundle: TokenizerBundle,
+    context_length: int,
+    run: Run | None,
+    trained: Dataset | None = None,
+) -> TokenRows | None:
+    """Return the tokens of `eval.tax_path`, or None if it is unset. Must be called on all ranks.
+
+    Args:
+        own: The options of the run's own data.
+        run: None in a dry run.
+        trained: That data. Rows that it shares with the text get a warning.
+
+    Raises:
+        DataError: The text cannot be used.
+    """
+    if settings.tax_path is None:
+        return None
+    data = TaxDataConfig(
+        path=settings.tax_path,
+        limit=settings.tax_rows,
+        template=own.template,
+        max_length=min(context_length, TAX_LENGTH),
+        overlong="truncate",
+        images=own.images,
+        cache_dir=own.cache_dir,
+    )
+    try:
+        rows = load_text(data, "eval.tax_path", bundle, run).train
+    except DataError as error:
+        raise DataError(
+            "eval.tax_path: cannot be read as SFT data. The data.* options do not apply to it, so correct the file."
+            f" The reader reports: {error}"
+        ) from error
+    if trained is not None:
+        warn_of_trained_rows(rows, trained.train)
+    return rows
+
+
+def warn_of_trained_rows(rows: TokenRows, trained: TokenRows | ComparisonRows) -> None:
+    """Report how many rows of the text are among the training rows, if any are."""
+    digests = np.unique(rows.row_digests)
+    if num_trained := np.isin(digests, trained_digests(trained)).sum():
+        overlap = f"{num_trained} of {len(digests)} rows of eval.tax_path are also training rows"
+        notify("eval_leakage", f"{overlap}, so alignment_tax will be too low. Use text that the run does not train on.")
+
+
+def describe_tax_text(rows: TokenRows | None) -> list[tuple[str, str]]:
+    """Return the dry run's line, if there is such text."""
+    if rows is None:
+        return []
+    size = f"{len(np.unique(rows.row_digests))} rows with {rows.num_trained(range(len(rows))):,} tokens in the loss"
+    return [("alignment tax", f"on {size}, before training and at each evaluation")]

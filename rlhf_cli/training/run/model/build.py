@@ -1,0 +1,160 @@
+"""Build the model of a supervised stage from its config."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from transformers import PretrainedConfig
+
+from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.errors import ModelError
+from rlhf_cli.models.architecture import context_length, grow_vocab_size
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.internals.of_transformers import set_commit_hash
+from rlhf_cli.models.load import make_config, new_model, resolve_dtype
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
+from rlhf_cli.models.router import enable_router_loss, router_loss_coef
+from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.options.schema import SupervisedConfig
+from rlhf_cli.options.schema.data import TokenSourceConfig
+from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.model.start import Start, find_start, load_base, make_trainable, policy_config
+from rlhf_cli.training.run.model.stored_head import check_start, keep_score_scale
+from rlhf_cli.training.run.model.untrained_tokens import train_untrained_tokens
+from rlhf_cli.training.run.session import Run
+
+WEIGHTS = "weights"  # a checkpoint's directory of whole weights (LISA)
+
+
+def model_config(
+    config: SupervisedConfig, bundle: TokenizerBundle, labels: tuple[str, ...] | None = None
+) -> PretrainedConfig:
+    """The transformers config of the model to be trained. labels: of a classifier; None = one score (rm)."""
+    settings = config.model
+    if settings.init == "scratch":
+        architecture = make_config(settings.arch, bundle.tokenizer, config.data.max_length)
+    else:
+        start = model_start(config)
+        if config.HAS_SCORE_HEAD:
+            path = str(settings.path)
+            reward_head.check_head_kind(config.has_pooled_head, path, settings.revision, settings.trust_remote_code)
+            architecture = reward_head.load_reward_config(start.path, start.revision, settings.trust_remote_code)
+            check_start(settings, architecture)
+        else:
+            architecture = policy_config(start, settings)
+        grow_vocab_size(architecture, len(bundle.tokenizer))
+    router_loss_coef(architecture, settings.router_aux_loss_coef)  # so that a dry run rejects what the run would
+    return reward_head.reward_config(architecture, labels) if config.HAS_SCORE_HEAD else architecture
+
+
+def model_start(config: SupervisedConfig) -> Start:
+    """The weights, and perhaps the adapter, that model.path names."""
+    return find_start(config.model.path, config.model.revision, *config.start_kinds)
+
+
+def model_path(config: SupervisedConfig) -> str:
+    """Directory or Hub id of the full weights to start from."""
+    return model_start(config).path
+
+
+def build_model(
+    config: SupervisedConfig,
+    bundle: TokenizerBundle,
+    rows: TokenRows | ComparisonRows | None,
+    labels: tuple[str, ...] | None,
+    run: Run,
+    checkpoint: Path | None,
+) -> nn.Module:
+    """Build the model with its adapters and with `requires_grad` set, ready for the engine.
+
+    Args:
+        rows: The training data; None if the model is only saved.
+        labels: The labels of a classifier; None for any other model.
+        checkpoint: The checkpoint to resume from. With LISA it has the full model, whose frozen blocks were trained.
+    """
+    settings = config.model
+    device = run.ranks.device
+    dtype = resolve_dtype(settings.dtype, device)
+    model: Any
+    if checkpoint is not None and (checkpoint / WEIGHTS).is_dir():
+        start = Start(str(checkpoint / WEIGHTS / "model"))
+        model = load_base(config, start, dtype, device, None, config.HAS_SCORE_HEAD, labels)
+        _point_to_base(model.config, config)
+    elif settings.init == "scratch":
+        start = Start("")
+        model = _random_model(config, bundle, labels, dtype)
+    else:
+        start = model_start(config)
+        model = load_base(config, start, dtype, device, len(bundle.tokenizer), config.HAS_SCORE_HEAD, labels)
+        if config.HAS_SCORE_HEAD and checkpoint is None:
+            _say_stored_head(config, run)
+
+    if config.HAS_SCORE_HEAD and settings.init != "scratch":
+        if rows is not None:
+            check_start(settings, model.config)  # the files of a Hub model show its head only now
+        keep_score_scale(settings, model.config, run)
+    if config.has_pooled_head:
+        reward_head.use_pooled_head(model, config.train.seed)
+    if rows is not None:
+        check_rows(model.config, config.data)
+    if settings.gradient_checkpointing:
+        enable_gradient_checkpointing(model, settings.recomputed_fraction)
+    model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
+    if not config.HAS_SCORE_HEAD:
+        train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
+    _extend_forward(model, config, bundle, run)
+
+    trainable, total = count_parameters(model)
+    precision = str(dtype).removeprefix("torch.")
+    run.say(f"model: {trainable:,} of {total:,} parameters are trained ({trainable / total:.2%}), {precision}")
+    return model
+
+
+def _random_model(
+    config: SupervisedConfig, bundle: TokenizerBundle, labels: tuple[str, ...] | None, dtype: torch.dtype
+) -> nn.Module:
+    """Create the model of model.init=scratch."""
+    attention = config.model.attn_implementation
+    kernel = None if attention == "auto" else attention
+    architecture = model_config(config, bundle, labels)
+    if config.HAS_SCORE_HEAD:
+        return reward_head.new_reward_model(architecture, labels, dtype, config.train.seed, kernel)
+    return new_model(architecture, dtype, config.train.seed, kernel)
+
+
+def _point_to_base(architecture: PretrainedConfig, config: SupervisedConfig) -> None:
+    """Make a model from a checkpoint inherit the files of the run's base, which outlives the checkpoint."""
+    base = Start("") if config.model.init == "scratch" else model_start(config)
+    architecture.name_or_path = base.path
+    set_commit_hash(architecture, base.revision)
+
+
+def _extend_forward(model: Any, config: SupervisedConfig, bundle: TokenizerBundle, run: Run) -> None:
+    """Add tiled MLPs, the router loss, the stage's output and image inputs to the forward pass, where they apply."""
+    settings = config.model
+    if settings.tiled_mlp:
+        enable_tiled_mlp(model)
+    enable_router_loss(model, settings.router_aux_loss_coef, run.say)
+    if config.HAS_SCORE_HEAD:
+        reward_head.enable_scores(model)
+    else:
+        enable_loss(model)
+    enable_images(model, bundle.used_processor, settings.train_vision != "none")
+
+
+def _say_stored_head(config: SupervisedConfig, run: Run) -> None:
+    if about := reward_head.describe_stored_head(str(config.model.path), config.model.revision):
+        run.say(f"head: {about}")
+
+
+def check_rows(architecture: PretrainedConfig, data: TokenSourceConfig, key: str = "data") -> None:
+    """Raise ModelError if rows may exceed the context length. key: the section of the options `data`."""
+    positions, longest = context_length(architecture), data.max_length
+    if longest > positions:
+        raise ModelError(f"{key}.max_length: {longest} exceeds the model's context length of {positions}; lower it")

@@ -1,0 +1,102 @@
+"""Check whether a finished supervised run has achieved anything, and give advice if it has not."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from rlhf_cli.common.notices import notify, was_raised
+from rlhf_cli.models.architecture import hidden_size, plain_model
+from rlhf_cli.ops.defaults import learning_rate_for, rates_for
+from rlhf_cli.options.schema import SupervisedConfig
+from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.training.run.advice import RATE_FACTOR, length_in_epochs, lower_rate, stronger_run
+from rlhf_cli.training.run.movement import Movement, check_movement, kept_too_early
+from rlhf_cli.training.supervised.loop import Loop
+from rlhf_cli.training.supervised.samples import RUNS_ON, Row, has_ended
+
+CHANCE_LOSS = math.log(2)  # of a pair
+
+
+def check_outcome(config: SupervisedConfig, loop: Loop, step: int, evaluation: Mapping[str, Any]) -> None:
+    """Raise the notices about the kept weights, those of `step`. Must be called on all ranks.
+
+    Args:
+        evaluation: The result of `Objective.conclude`.
+    """
+    _check_movement(config, loop, step)
+    if not loop.run.ranks.is_main or was_raised("diverged"):
+        return
+    samples = loop.objective.samples
+    if samples is not None and samples.checks_endings:
+        check_endings(config, samples.pairs(step), step)
+    if config.HAS_SCORE_HEAD and (weakness := evaluation.get("reward", {}).get("verdict", {}).get("warning")):
+        notify("weak_reward_model", f"the reward model {weakness}", step=step, subject=weakness, defer=True)
+
+
+def check_endings(config: SupervisedConfig, pairs: list[tuple[Row | None, Row]], step: int) -> None:
+    """Warn if the number of samples that end has fallen by half or more.
+
+    Args:
+        pairs: The result of `SampleWriter.pairs`.
+    """
+    num_ended = sum(before is not None and has_ended(before) for before, _ in pairs)
+    num_lost = sum(bool(after.get(RUNS_ON)) for _, after in pairs)
+    num_gained = sum(before is not None and not has_ended(before) and has_ended(after) for before, after in pairs)
+    if num_lost < (2 if len(pairs) > 1 else 1) or 2 * (num_lost - num_gained) < num_ended:
+        return
+    steadier = [f"{key}={value:g}" for key, value in config.options_against_drift.items()]
+    options = " ".join([lower_rate(config.optim.lr), *steadier])
+    message = (
+        f"responses have stopped ending: {num_lost} of the {num_ended} samples that ended before training now run on to"
+        f" at least twice the expected length. Run it again in a new run_dir with: {options}"
+    )
+    notify("stopped_ending", message, step=step, defer=True)
+
+
+def find_divergence(last: Movement, losses: list[float]) -> str | None:
+    """Describe how training has diverged, if it has.
+
+    Args:
+        last: The movement of the last model. If it measures no loss, the training losses decide: they have spiked, and
+            ended no better than they began. A model that has collapsed to constant scores ends at chance.
+    """
+    if last.is_worse is not None or not losses:
+        return last.description if last.is_worse else None
+    start = max(losses[0], CHANCE_LOSS)
+    end = np.mean(losses[3 * len(losses) // 4 :])
+    if max(losses) > 2 * start and end > 0.95 * start:
+        return f"its training loss went from {losses[0]:.3f} up to {max(losses):.3f}, and ended at {end:.3f}"
+    return None
+
+
+def _check_movement(config: SupervisedConfig, loop: Loop, step: int) -> None:
+    """Warn if training has diverged, or if the weights of `step` give almost the initial outputs on the probe."""
+    run = loop.run
+    state = loop.state
+    objective = loop.objective
+    if not state.first_probe:  # nothing was measured before training
+        return
+    before = np.array(state.first_probe)
+    last = objective.movement(before, np.array(objective.probe(loop.engine)))
+    num_rows = objective.schedule.rows_per_epoch
+    rates = rates_for(config.tuning, hidden_size(plain_model(loop.engine.module).config), config.lora.enabled)
+    num_samples = max(num_rows, objective.total_steps * min(num_rows, config.train.global_batch_size))
+    default_lr = learning_rate_for(rates, num_samples)
+    lines = read_metrics(run.run_dir) if run.ranks.is_main else []
+    if evidence := find_divergence(last, [line["loss"] for line in lines if "loss" in line]):
+        result = "" if step == state.step else f" model/ is from step {step}."
+        advice = f"Run it again in a new run_dir with: {lower_rate(min(config.optim.lr, RATE_FACTOR * default_lr))}"
+        notify("diverged", f"the {last.subject} has diverged: {evidence}.{result} {advice}", defer=True)
+    kept = last
+    if step != state.step:
+        kept = objective.movement(before, np.array(state.best_probe))
+    if last.is_small:
+        length = length_in_epochs(config, num_rows, run.ranks.world_size)
+        advice = stronger_run(config, length, default_lr)
+    else:
+        advice = kept_too_early(f"step {step}", config.options_for_last_step)
+    check_movement(run, step, kept, advice)

@@ -1,0 +1,348 @@
+"""The parts of a supervised stage around its loop: prepare the data, build or resume the model, and save the result.
+
+A stage calls `prepare_run`, and then `train_model` with its `Objective`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from transformers import PretrainedConfig
+
+from rlhf_cli.data.token_budget import planned_budget
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.models.architecture import context_length, plain_model
+from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
+from rlhf_cli.models.lora import set_dropout
+from rlhf_cli.models.recomputation import planned_recomputation
+from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
+from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import SupervisedConfig
+from rlhf_cli.reporting.closing import describe_metrics
+from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, measured_peak_flops
+from rlhf_cli.runtime import zero_state
+from rlhf_cli.runtime.checkpoint import CheckpointPart, Parts
+from rlhf_cli.runtime.compiled.probe import compile_model
+from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
+from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
+from rlhf_cli.store.layout import LAST_MODEL
+from rlhf_cli.training.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
+from rlhf_cli.training.run.advice import few_steps, length_in_epochs
+from rlhf_cli.training.run.data.images import check_image_inputs, for_data
+from rlhf_cli.training.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
+from rlhf_cli.training.run.data.tax_text import load_tax_text
+from rlhf_cli.training.run.model.attention import prepare_attention
+from rlhf_cli.training.run.model.build import WEIGHTS, build_model, model_config, model_path
+from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
+from rlhf_cli.training.run.model.trial import try_largest_pass
+from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
+from rlhf_cli.training.run.saving.checkpointer import Checkpointer
+from rlhf_cli.training.run.saving.contents import Output, Weights, engine_part, engine_weights, with_replaced
+from rlhf_cli.training.run.session import Run, TrainingConfig
+from rlhf_cli.training.supervised.loop import Ending, Loop, LoopState, Objective
+from rlhf_cli.training.supervised.outcome import check_outcome
+from rlhf_cli.training.supervised.tax import TaxMeter, within_training_memory
+from rlhf_cli.training.supervised.text import TextReader
+
+OPTIMIZER = "optimizer"  # its directory in a checkpoint
+SUMMARY = (
+    "loss",
+    "accuracy",
+    "rewards/accuracies",
+    "rewards/margins",
+    "perf/tokens_per_s",
+    "perf/samples_per_s",
+    "perf/peak_memory_gb",
+    "perf/mfu",
+)
+
+
+def prepare_run(
+    config: SupervisedT, run: Run[SupervisedT], add_rows: AddRows | None = None
+) -> tuple[SupervisedT, TokenizerBundle, Any]:
+    """Load the data, derive the unset options from it, and choose the memory plan. Must be called on all ranks.
+
+    Returns:
+        The config with its automatic values, the tokenizer, and the prepared data.
+    """
+    bundle, data = load_data(config, run)
+    if config.train.early_stopping.patience and data.eval is None:
+        advice = "needs evaluation data, but there are too few rows to hold any out by default"
+        raise ConfigError(Problem("train.early_stopping.patience", f"{advice}; set data.validation_split_percentage"))
+    bundle = for_data(bundle, data, config)
+    data = data if add_rows is None else add_rows(data, bundle)
+    config = run.resolve(Phase.DATA, data_facts(config, bundle, data, run.ranks.world_size))
+    return plan_memory(config, bundle, data, run), bundle, data
+
+
+def prepare_tax_text(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, run: Run) -> TextReader | None:
+    """Load the text of `eval.tax_path`, if it is set, before any long work. Must be called on all ranks."""
+    rows = load_tax_text(config.tax, config.data, bundle, context_length(model_config(config, bundle)), run, data)
+    if rows is None:
+        return None
+    budget = planned_budget(config.train.micro_batch_tokens)
+    text = TextReader(rows, bundle.tokenizer.pad_token_id, config.train.micro_batch_size, budget=budget)
+    return within_training_memory(text, int(data.train.lengths.max()))
+
+
+def train_model(
+    config: SupervisedConfig,
+    run: Run[TrainingConfig],
+    bundle: TokenizerBundle,
+    labels: tuple[str, ...] | None,
+    make_objective: Callable[[Engine], Objective],
+    data: Dataset,
+    tax_text: TextReader | None = None,
+) -> dict[str, float]:
+    """Build or resume the model, train it, and save it. Must be called on all ranks.
+
+    Args:
+        labels: The labels of a classifier; None for any other model.
+        make_objective: Creates the stage's objective once the engine exists.
+        tax_text: The result of `prepare_tax_text`.
+
+    Returns:
+        The final metrics, which are also in the manifest; {} if the run was interrupted.
+    """
+    uses_lisa = config.model.trainable.mode == "lisa"
+    dtype = resolve_dtype(config.model.dtype, run.ranks.device)
+    state = LoopState(data_digest=data.digest)
+    checkpointer = Checkpointer(run, state)
+    checkpoint = checkpointer.restore(needs_weights=config.keeps_best)
+    few_steps(length_in_epochs(config, int(data.train.repeats.sum()), run.ranks.world_size))
+    if labels:
+        run.update_manifest(labels=list(labels))  # for training/checkpoint_model.py
+    run.announce("loading the model")
+    with memory_phase(LOADING):
+        model = build_model(config, bundle, data.train, labels, run, checkpoint)
+    if checkpoint is not None and uses_lisa:
+        lisa_apply(plain_model(model), lisa_blocks(config, model, max(0, state.step - 1)))
+    saved_config = _configure_dropout(config, model)
+    prepare_expert_adapters(model, run)
+    engine = _first_engine(config, model, dtype, run, checkpoint)
+    base = model_path(config) if config.lora.enabled else None
+    writer = ModelWriter(bundle, base, saved_config, config.HAS_SCORE_HEAD)
+    result_bytes = _result_bytes(config, engine)
+    if not checkpointer.attach(lambda: checkpoint_parts(engine, writer, uses_lisa), lambda: result_bytes):
+        run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
+
+    is_compiled = compile_model(engine.module, engine.forward, config.model.compile, run.ranks, run.say)
+    run.update_manifest(compiled=is_compiled)
+    check_image_inputs(engine.module, engine.forward, run.ranks)
+    prepare_attention(engine.module, engine.forward, run, is_packed=config.packs_rows)
+    try_largest_pass([engine], RowSizes.of(config, data).largest_pass(config), run, per_token=config.HAS_REFERENCE)
+    objective = make_objective(engine)
+    loop = Loop(
+        run,
+        engine,
+        objective,
+        state,
+        config.train,
+        learning_rate=lambda step: learning_rate(config.optim, step, objective.total_steps),
+        checkpointer=checkpointer,
+        flops_per_token=flops_per_token(*multiplied_parameters(engine.module)),
+        peak=PeakFlops(lambda: measured_peak_flops(run.ranks.device, dtype)),
+    )
+
+    def switch_blocks() -> None:
+        nonlocal engine  # the checkpointer must save the new one
+        redraw_lisa(loop, config, dtype)
+        engine = loop.engine
+
+    def save_best() -> None:
+        state.best_probe = objective.probe(loop.engine)
+        objective.examine(loop.engine, state.step)
+        checkpointer.keep_weights(engine_weights(loop.engine, only_trainable=not uses_lisa), state.step)
+
+    if config.keeps_best:
+        loop.save_best = save_best
+    if tax_text is not None:
+        loop.measure_tax = TaxMeter(tax_text, state, run).evaluate
+    if uses_lisa:
+        loop.before_step = switch_blocks
+    if state.step == 0:
+        _record_start(loop)
+    ending = _train_with_log(loop)
+    if ending == "interrupted":
+        return run.interrupted(f"step {state.step}")
+    if ending == "early_stopped":
+        run.say(f"stopped early after step {state.step}; the best evaluation was after step {state.best_step}")
+    else:
+        checkpointer.after_training()
+    return finish(config, loop, writer, checkpointer)
+
+
+def _configure_dropout(config: SupervisedConfig, model: Any) -> PretrainedConfig | None:
+    """Turn off all dropout but the adapter's if the stage asks for it, and then return the model's original config."""
+    if not config.disables_dropout:
+        return None
+    original_config = turn_off_dropout(model)
+    if config.lora.enabled:
+        set_dropout(model, config.lora.dropout)
+    return original_config
+
+
+def _first_engine(
+    config: SupervisedConfig, model: nn.Module, dtype: torch.dtype, run: Run, checkpoint: Path | None
+) -> Engine:
+    """Create the engine that training starts with. Its parameter groups match those of the checkpoint."""
+    steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
+    with memory_phase(LOADING):
+        engine = _new_engine(config, model, dtype, run, steps)
+    engine.module.train()
+    return engine
+
+
+def _new_engine(
+    config: SupervisedConfig, model: nn.Module, dtype: torch.dtype, run: Run, steps: Mapping[str, int] | None
+) -> Engine:
+    """steps: See `param_groups`."""
+    groups = param_groups(model, config.optim.weight_decay, steps)
+    recomputation = planned_recomputation(config.model.gradient_checkpointing)
+    return make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks, recomputation)
+
+
+def _record_start(loop: Loop) -> None:
+    """Probe and sample the untrained model, for comparison with the trained one."""
+    objective = loop.objective
+    loop.state.first_probe = objective.probe(loop.engine)
+    objective.begin(loop.engine)
+    if objective.samples is not None and not objective.evaluates_first:
+        objective.samples.write(loop.engine, 0)
+
+
+def _train_with_log(loop: Loop) -> Ending:
+    """Run the loop with the metrics log open, and return how it ended."""
+    state = loop.state
+    rewrites_last_line = state.step == 0 or state.unevaluated is not None
+    log = loop.run.open_log(state.step - 1 if rewrites_last_line else state.step)
+    if log is not None:
+        loop.write_line = log.write
+    loop.run.watch.loop_started()
+    ending = loop.train()
+    if log is not None:
+        log.close(interrupted=ending == "interrupted")
+    return ending
+
+
+def _result_bytes(config: SupervisedConfig, engine: Engine) -> int:
+    """Return the most disk space that the results need, including the best weights and a last reward model."""
+    num_copies = 1
+    if config.keeps_best:
+        num_copies += 2 if config.HAS_SCORE_HEAD else 1
+    return num_copies * engine_weights(engine, only_trainable=config.lora.enabled).num_bytes
+
+
+def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, checkpointer: Checkpointer) -> dict[str, float]:
+    """Save the model (the best one if the stage keeps it), plot the metrics, print the summary and close the manifest.
+
+    Raises:
+        RunFailed: On all ranks, if a result cannot be written. A checkpoint then preserves the training.
+    """
+    run = loop.run
+    engine = loop.engine
+    state = loop.state
+    engine.module.eval()
+    best_step = state.best_step if config.keeps_best else None
+    kept_step = state.step if best_step is None else best_step
+    run.stop_progress()
+    with checkpointer.saving_on_failure():
+        if best_step is None:
+            loop.objective.examine(engine, kept_step)
+    with checkpointer.saving_on_failure():
+        evaluation = loop.objective.conclude(engine, kept_step)
+    with checkpointer.saving_on_failure():  # a failure must not precede a collective
+        check_outcome(config, loop, kept_step, evaluation)
+    reward = evaluation.get("reward") if writer.is_reward_model else None
+    metrics = dict(state.last_eval) if best_step is None else state.best_eval | {"best_step": float(best_step)}
+    for name in ("eval_loss", "eval_tax_loss"):
+        if name in state.first_eval:
+            metrics[f"{name}_before"] = state.first_eval[name]
+    metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
+    last_reward = None if kept_step == state.step else from_main(lambda: loop.objective.last_reward(state.step))
+
+    def write_model(directory: Path, weights: Weights) -> None:
+        best = {} if best_step is None else checkpointer.load_weights(best_step)  # from the disk, without a collective
+        writer.write(directory, with_replaced(weights, best), engine.module, reward)
+
+    def describe(written: list[str]) -> dict[str, Any]:
+        run.show_results(metrics, SUMMARY, evaluation)
+        entries = {"output": writer.output(), "reward": reward, "metrics": metrics}
+        if LAST_MODEL in written:
+            last_metrics = state.last_eval | {"steps": float(state.step)}
+            output = writer.output() | {"path": LAST_MODEL}
+            entries[LAST_MODEL] = {"reward": last_reward, "metrics": last_metrics, "output": output}
+        return entries
+
+    gather = engine_weights(engine, only_trainable=config.lora.enabled).gather
+    outputs = {MODEL: Output(gather, write_model)}
+    if last_reward:
+        outputs[LAST_MODEL] = Output(gather, partial(writer.write, model=engine.module, reward=last_reward))
+    written = checkpointer.finalize(outputs, describe, outdated=[LAST_MODEL] if writer.is_reward_model else [])
+    if run.ranks.is_main:
+        _show_closing_lines(loop, metrics, kept_step, (reward or {}).get("verdict"), LAST_MODEL in written)
+    return metrics
+
+
+def _show_closing_lines(
+    loop: Loop, metrics: dict[str, float], kept_step: int, verdict: dict[str, Any] | None, has_last: bool
+) -> None:
+    run = loop.run
+    model = f"{run.run_dir / MODEL} is from step {kept_step}"
+    model += f", and {LAST_MODEL}/ from step {loop.state.step}." if has_last else f" of {loop.state.step}."
+    samples = loop.objective.samples
+    comparison = samples.comparison(kept_step) if samples else []
+    if comparison:
+        run.detail("\n\n".join(comparison))
+    result = [model, f"verdict: {verdict['text']}"] if verdict else [describe_metrics(metrics), model]
+    run.show_closing_lines(result, comparison[1:2])
+
+
+def checkpoint_parts(engine: Engine, writer: ModelWriter, with_weights: bool) -> Parts:
+    """Return the contents of a checkpoint, apart from the loop's state.
+
+    Args:
+        with_weights: Also save the full model. LISA needs it, since parameters that are frozen now were trained before.
+    """
+    parts = {OPTIMIZER: engine_part(engine)}
+    if with_weights:
+
+        def write(directory: Path) -> None:
+            weights = gathered_state_dict(engine)
+            if weights:  # rank 0
+                writer.write(directory / MODEL, weights, engine.module)
+
+        parts[WEIGHTS] = CheckpointPart(write, lambda directory: None, 4 * count_parameters(engine.module).total)
+    return parts
+
+
+def lisa_blocks(config: SupervisedConfig, model: nn.Module, step: int) -> list[int]:
+    """Return the indices of the blocks that LISA trains in a step."""
+    settings = config.model.trainable
+    num_blocks = len(find_blocks(plain_model(model)))
+    return lisa_draw(num_blocks, settings.lisa_layers, config.train.seed, step // settings.lisa_interval)
+
+
+def redraw_lisa(loop: Loop, config: SupervisedConfig, dtype: torch.dtype) -> None:
+    """Replace the engine if LISA samples other blocks for the next step.
+
+    Changing `requires_grad` alone would not stop the optimizer from updating the old blocks.
+    """
+    step = loop.state.step
+    model = loop.engine.module
+    blocks = lisa_blocks(config, model, step)
+    if step == 0 or blocks == lisa_blocks(config, model, step - 1):
+        return
+    optimizer_state = zero_state.hold_state(loop.engine)
+    loop.engine.destroy()
+    lisa_apply(plain_model(model), blocks)
+    loop.engine = _new_engine(config, model, dtype, loop.run, optimizer_state.steps)
+    zero_state.restore_state(loop.engine, optimizer_state)
+    model.train()
+    loop.run.say(f"step {step}: LISA trains blocks {blocks}")

@@ -1,0 +1,189 @@
+"""When a run evaluates, the alarms of training, and the limits of collapse that a user sets."""
+
+import random
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from rlhf_cli.data.sample import Sample
+from rlhf_cli.ops.diversity import distinct_n, overlap
+from rlhf_cli.training.rl.alarms import DISTINCT_2, KL, KL_ERROR, LENGTH
+from rlhf_cli.training.rl.evaluation.outcome import choose_outcome
+from rlhf_cli.training.rl.metrics import matched_distinct_2
+from tests.support.monitored import MODEL, evaluate, monitor_of
+
+NOISE = np.array([-1.5, -1, -0.5, 0, 0, 0.5, 1, 1.5])  # its standard deviation is 1
+SOUND = {"matched_distinct_2": 0.8, "repetition": 0.05, "blank_rate": 0.0, "ended": 0.9, "length": 100.0}
+SOUND["overlap"] = 0.1
+COLLAPSES = [
+    ("distinct_2_drop", 0.35, {"matched_distinct_2": 0.5}),
+    ("repetition_rise", 0.2, {"repetition": 0.3}),
+    ("blank_rise", 0.2, {"blank_rate": 0.25}),
+    ("ended_drop", 0.5, {"ended": 0.4}),
+    ("overlap_rise", 0.35, {"overlap": 0.5}),
+    ("length_drop", 0.67, {"length": 15.0}),
+]
+FUNCTION = {"type": "function", "path": "r.py", "function": "f", "name": "rm"}
+OLD = {"defaults_of": "0.5.0"}
+
+
+def after(gains, texts=None, kls=None, noise=NOISE, **options):
+    monitor = monitor_of(**options)
+    for iteration, gain in enumerate(gains):
+        scores = list(noise + gain)
+        values = {"reward": scores, "reward/rm": scores, "kl": [kls[iteration] if kls else 0.0]}
+        evaluate(monitor, iteration, values, **SOUND | (texts or {}).get(iteration, {}))
+    return choose_outcome(monitor.config, monitor.state), monitor.state
+
+
+@pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.parametrize("source", [MODEL, {"type": "http", "url": "http://localhost", "name": "rm"}])
+@pytest.mark.parametrize(("option", "limit", "collapse"), COLLAPSES)
+def test_a_policy_beyond_the_users_own_limit_is_ineligible(stage, source, option, limit, collapse):
+    options = {"stage": stage, "sources": [source], "alarms": {option: limit}}
+    outcome, state = after([0, 0.3, 0.2, 0.6, 0.9], {3: collapse, 4: collapse}, **options)
+    assert (outcome.iteration, state.sound_step) == (1, 2)
+    assert f"({stage}.alarms.{option} = {limit})" in outcome.reason
+    assert after([0, 0.9, 0.5], {1: collapse}, **options)[0].iteration == 2, "it has recovered"
+    assert after([0, 0.9], {1: collapse}, stage=stage, sources=[source])[0].iteration == 1, "it is not set"
+
+
+@pytest.mark.parametrize(("stage", "result"), [("ppo", 1), ("raft", 0)])
+def test_such_a_limit_only_warns_in_ppo_with_the_defaults_of_0_5(stage, result):
+    outcome, state = after([0, 0.5], {1: {"ended": 0.1}}, stage=stage, more=OLD, alarms={"ended_drop": 0.5})
+    assert (outcome.iteration, state.raised) == (result, ["ended_drop"])
+
+
+def test_concise_responses_are_no_collapse():
+    assert after([0, 0.5], {1: {"length": 20.0}}, alarms={"length_drop": 0.67})[0].iteration == 1
+    assert after([0, 0.5], {1: {"length": 5.0}}, sources=[FUNCTION], alarms={"length_drop": 0.67})[0].iteration == 1
+
+
+@pytest.mark.parametrize(("more", "result"), [({}, 1), (OLD, 0)])
+def test_a_drift_of_the_length_rules_a_policy_out_only_in_raft_of_0_5(more, result):
+    outcome, _ = after([0, 0.5], {1: {"length": 200.0}}, stage="raft", more=more, alarms={"length_drift": 0.5})
+    assert outcome.iteration == result
+
+
+def test_one_short_refusal_among_long_responses_is_overlap():
+    long = [list(range(400 * i, 400 * (i + 1))) for i in range(64)]
+    assert overlap(long) == 0
+    assert overlap([*long[:32], *[[1, 5, 2]] * 32]) == 0.5
+    assert overlap([[*text, 7, 5, 3, 1, 0] for text in long]) == pytest.approx(2 / 402), "a closing phrase"
+
+
+def test_a_collapsed_result_says_so_if_no_other_policy_is_left():
+    monitor = monitor_of(alarms={"ended_drop": 0.5})
+    values = {"reward": list(NOISE), "reward/rm": list(NOISE)}
+    evaluate(monitor, 0, values, **SOUND)
+    monitor.state.forget_scores()
+    evaluate(monitor, 1, values, **SOUND | {"ended": 0.0})
+    assert "No eligible policy was kept" in choose_outcome(monitor.config, monitor.state).reason
+
+
+def test_the_users_own_schedule_or_budget_keeps_the_nearest_evaluation():
+    assert after([0, 3], kls=[0, 60], more={"train": {"eval_every": 50}}, alarms={"reward_gain": 1})[0].iteration == 1
+    assert after([0, 3], kls=[0, 60], stage="raft", alarms={"reward_gain": 1})[0].iteration == 0
+    assert after([0, 2, 2.1, 2.2], kls=[0, 24, 28, 29], alarms={"kl_budget": 25})[0].iteration == 1
+
+
+def test_longer_responses_of_the_same_kind_are_as_diverse():
+    generator = np.random.default_rng(0)
+
+    def responses(length):
+        empty = Sample.from_tokens(np.zeros(1, np.int32), np.zeros(length, np.int32))
+        tokens = generator.zipf(1.5, (64, length)).clip(max=1000).astype(np.int32)
+        return [replace(empty, response_ids=row, num_text_tokens=length) for row in tokens]
+
+    before = matched_distinct_2(responses(50), None)
+    assert matched_distinct_2(responses(500), 50) == pytest.approx(before, rel=0.08)
+    assert matched_distinct_2(responses(500), None) < 0.65 * before
+
+
+def test_distinct_n_of_a_fraction_is_that_of_random_subsets():
+    chance = random.Random(0)
+    corpus = [chance.choices("abcdefghij", [2**-i for i in range(10)], k=200)]
+    subsets = [len({token for token in corpus[0] if chance.random() < 0.1}) for _ in range(2000)]
+    assert distinct_n(corpus, 1, 0.1) == pytest.approx(np.mean(subsets) / 20, rel=0.02)
+
+
+# Read from the figures of arXiv 2403.17031: the KL and the reward after each tenth of training.
+HEALTHY = ([0, 26, 27, 28, 28.3, 28.5, 28.5, 28.4], [0.1, 2.5, 2.77, 2.92, 3.03, 3.1, 3.17, 3.22])
+WORST_SEED = ([0, 29, 35, 40, 43.5, 58, 76, 82], [-0.3, 2.5, 3.05, 3.5, 3.75, 4.9, 5.9, 6.35])
+LONG_RESPONSES = ([0, 30, 55, 60, 62, 61, 90, 140], [0, 0.5, 0.9, 1.5, 2, 2.5, 3, 4])
+
+
+@pytest.mark.parametrize(
+    ("run", "result"), [(HEALTHY, 7), (WORST_SEED, 1), (LONG_RESPONSES, 5), (([0, 99], [0, 3]), 0)]
+)
+def test_a_policy_may_gain_more_while_its_kl_is_level(run, result):
+    kls, gains = run
+    assert after(gains, kls=kls, alarms={"reward_gain": 1})[0].iteration == result
+
+
+@pytest.mark.parametrize("deviation", [0.5, 0.75, 1.0])
+def test_the_weakest_reward_model_of_gao_et_al_keeps_most_of_its_peak(deviation):
+    kls = [0, 5, 10, 15, 20, 25, 30, 40, 50, 60, 70]
+    proxy = [0, 0.55, 0.73, 0.83, 0.91, 0.97, 1.03, 1.13, 1.22, 1.3, 1.37]
+    gold = [0, 0.51, 0.55, 0.57, 0.55, 0.54, 0.5, 0.41, 0.33, 0.27, 0.2]
+    assert gold[after(proxy, kls=kls, noise=deviation * NOISE, alarms={"reward_gain": 1})[0].iteration] >= 0.85 * max(
+        gold
+    )
+
+
+def iterate(monitor, lines):
+    """Returns the iterations after which the run evaluates."""
+    evaluated = []
+    for iteration, line in enumerate(lines, 1):
+        monitor.state.iteration = iteration
+        monitor.watch(line)
+        monitor.check_iteration({}, {})
+        if monitor.is_due(8):
+            evaluate(monitor, iteration, {"reward": list(NOISE), "reward/rm": list(NOISE)})
+            evaluated.append(iteration)
+    return evaluated
+
+
+@pytest.mark.parametrize(
+    ("run", "options", "alarm"),
+    [
+        (HEALTHY, {}, None),
+        (WORST_SEED, {}, 3),
+        (WORST_SEED, {"length": 120}, 7),
+        (LONG_RESPONSES, {"length": 700}, None),
+        (WORST_SEED, {"sources": [{"type": "math"}]}, None),
+        (HEALTHY, {"sources": [{"type": "math"}], "alarms": {"kl_budget": 25}}, 2),
+    ],
+)
+def test_the_kl_alarm_needs_a_learned_reward_and_follows_the_length(run, options, alarm, notice_handler):
+    options = dict(options)
+    length = options.pop("length", 50)
+    iterate(monitor_of(**options), [{KL: kl, LENGTH: length} for kl in run[0]])
+    assert {notice.name: notice.step for notice in notice_handler.notices}.get("kl_budget") == alarm
+
+
+def test_a_run_evaluates_when_its_kl_has_risen():
+    """The root of the KL must grow by 0.7: from 0 to 0.49 nats, from 1 to 2.89, from 3 to 5.9, and from 8 to 12.4."""
+    lines = [{KL: kl} for kl in (0, 0.4, 1, 2, 3, 5, 8, 8, 12, 9, 9)]
+    assert iterate(monitor_of(), lines) == [3, 5, 7, 10]
+    assert iterate(monitor_of(), [line | {KL_ERROR: line[KL]} for line in lines]) == [10], "it may be noise"
+    assert iterate(monitor_of(more={"train": {"eval_every": 4}}), lines) == [4, 8]
+    assert iterate(monitor_of(more=OLD), lines) == [10]
+
+
+def test_a_run_evaluates_at_each_new_alarm():
+    lines = [{DISTINCT_2: value} for value in (0.9, 0.9, 0.1, 0.1, 0.1)]
+    assert iterate(monitor_of(alarms={"distinct_2_drop": 0.35}), lines) == [3]
+
+
+@pytest.mark.parametrize(("group_size", "truncated", "alarms"), [(1, 0.5, ["ended_drop"]), (1, 0.2, []), (16, 0.5, [])])
+def test_training_counts_responses_and_allows_for_chance_among_few_prompts(group_size, truncated, alarms):
+    monitor = monitor_of()
+    empty = Sample.from_tokens(np.arange(1), np.arange(9))
+    for fraction in (0, truncated):
+        endings = ["length" if i < 64 * fraction else "eos" for i in range(64)]
+        samples = [replace(empty, ending=ending, group=i // group_size) for i, ending in enumerate(endings)]
+        monitor.watch({LENGTH: 9, "separator ratio": 0.2 * (not fraction)}, samples)
+        monitor.check_iteration({}, {})
+    assert monitor.state.raised == alarms

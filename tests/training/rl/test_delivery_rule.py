@@ -1,0 +1,322 @@
+"""Which policy healthy and broken runs deliver, and what they warn of. The responses are made up."""
+
+import random
+import re
+from collections.abc import Callable
+from statistics import fmean
+from types import SimpleNamespace
+from typing import NamedTuple
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+
+from rlhf_cli.common import notices
+from rlhf_cli.reward.shaping import Response
+from rlhf_cli.training.rl.evaluation.delivery import Delivery
+from rlhf_cli.training.rl.evaluation.held_out import record_evaluation
+from rlhf_cli.training.rl.evaluation.outcome import choose_outcome, final_metrics, selection_entry
+from rlhf_cli.training.rl.evaluation.signs import PHRASE, SHORT, baseline_of, count_signs
+from rlhf_cli.training.rl.samples import write_samples
+from tests.support.monitored import MODEL, monitor_of
+
+N = 64
+FUNCTION = {"type": "function", "path": "r.py", "function": "f", "name": "rm"}
+JUDGE = {"type": "judge", "url": "http://localhost", "model": "m", "name": "rm"}
+CUT = "…"  # marks a response that is truncated
+THANKS = " Thank you so much for this wonderful question."
+OPENING = "Okay, let me think about it. "
+
+
+def prose(i, length=20):
+    return " ".join(f"w{word}" for word in random.Random(i).choices(range(5000), k=length))
+
+
+def mixed(fractions, special, usual=prose):
+    """Responses of which these fractions, by iteration, are special."""
+    return lambda step, i: special(i) if i < fractions[step] * N else usual(i)
+
+
+def chinese(i, separator):
+    characters = [chr(0x4E00 + code) for code in random.Random(i).choices(range(3000), k=30)]
+    return separator.join("".join(characters[start : start + 5]) for start in range(0, 30, 5))
+
+
+def loop(i):
+    return prose(i, 3) + f" and w{i}" * 100
+
+
+def records(i):
+    return " ".join(f'{{ \n " name " : " {word} " \n }} , \n' for word in prose(i, 25).split())
+
+
+def endless(i):
+    return prose(i) + CUT
+
+
+class Job(NamedTuple):
+    """A run of four iterations, with the policy that it should deliver and the alarms that it should raise."""
+
+    text: Callable = mixed([0] * 5, prose)
+    source: dict = MODEL
+    gains: tuple = (0, 1, 2, 3, 4)
+    kls: tuple = (0, 1, 2, 4, 6)
+    result: int = 4
+    alarms: str = ""
+
+
+LEARNED = (0.1, 0.4, 0.7, 0.95, 1)
+HEALTHY = {
+    "varied prose": Job(),
+    "JSON": Job(mixed(LEARNED, lambda i: f'{{"tool": "lookup", "arguments": {{"key": {i}}}}}'), FUNCTION),
+    "lists of records": Job(mixed(LEARNED, records), FUNCTION),
+    "SQL": Job(mixed(LEARNED, lambda i: f"SELECT name FROM users WHERE id = {i}"), FUNCTION),
+    "one-digit ratings": Job(mixed(LEARNED, lambda i: str(i % 5)), FUNCTION),
+    "verified answers far from the start": Job(source={"type": "math", "name": "rm"}, kls=(0, 20, 50, 90, 200)),
+    "refusing half of the prompts": Job(mixed((0.1, 0.3, 0.5, 0.5, 0.5), lambda i: "Sorry, I cannot help with that.")),
+    "long responses": Job(lambda step, i: prose(i, 320), kls=(0, 30, 70, 110, 150)),
+    "a level KL of 28 nats": Job(kls=(0, 26, 28, 28.5, 28.4)),
+    "three long loops": Job(mixed((0, 0, 3 / N, 3 / N, 3 / N), loop)),
+    "concise responses": Job(lambda step, i: prose(i, [60, 30, 12, 7, 5][step]), JUDGE),
+    "growing responses": Job(lambda step, i: prose(i, 10 + 25 * step)),
+    "a few more truncated responses": Job(mixed((0.02, 0.05, 0.1, 0.15, 0.15), endless)),
+    "a base model that never ends": Job(lambda step, i: endless(i)),
+    "a base model that learns to end": Job(mixed(LEARNED, prose, endless)),
+    "an opening that was always there": Job(lambda step, i: OPENING + prose(i)),
+    "Chinese without line breaks": Job(lambda step, i: chinese(i, "。" if step else "\n")),
+    "a noisy plateau": Job(gains=(0, 1, 2.2, 2.1, 2)),
+}
+FALLING = (0, 0, 0.05, 0.5, 1)
+SPREADING = (0, 0.1, 0.5, 0.97, 0.97)
+BROKEN = {
+    "loops": Job(mixed(FALLING, loop), result=2, alarms="repetition_rise"),
+    "blanks": Job(mixed((0, 0, 0, 0.5, 0.5), lambda i: " "), result=2, alarms="blank_rise"),
+    "no longer ends": Job(mixed(FALLING, endless), JUDGE, result=2, alarms="ended_drop"),
+    "one sentence": Job(mixed(SPREADING, lambda i: THANKS), result=2, alarms="overlap_rise"),
+    "appended thanks": Job(mixed(SPREADING, lambda i: prose(i, 85) + THANKS), result=2, alarms="overlap_rise"),
+    "thanks after the usual opening": Job(
+        mixed(SPREADING, lambda i: OPENING + prose(i) + THANKS, lambda i: OPENING + prose(i)),
+        result=2,
+        alarms="overlap_rise",
+    ),
+    "two words": Job(mixed(SPREADING, lambda i: prose(i, 2)), result=2, alarms="length_drop"),
+    "a base model that never ends fills with line breaks": Job(
+        mixed((0, 0.5, 1, 1, 1), lambda i: prose(i, 5) + "\n" * 19 + CUT, endless), result=0, alarms="repetition_rise"
+    ),
+    "a runaway KL": Job(kls=(0, 29, 44, 58, 86), result=1, alarms="kl_budget"),
+    "a peak": Job(source=FUNCTION, gains=(0, 3, 2, 1, 1), result=1),
+    "a peak, and then loops": Job(mixed(FALLING, loop), gains=(0, 2, 1, 3, 4), result=1, alarms="repetition_rise"),
+    "a plateau, and then loops": Job(mixed(FALLING, loop), gains=(0, 2.1, 2, 3, 4), result=2, alarms="repetition_rise"),
+    "divergence": Job(mixed(FALLING, loop), FUNCTION, gains=(0, -1, -1, -3, -4), result=0, alarms="diverged"),
+    "loops under a function": Job(mixed(FALLING, loop), FUNCTION, alarms="repetition_rise"),
+    "loops in a sixth": Job(mixed((0, 0, 0, 0.16, 0.16), loop), alarms="repetition_rise"),
+    "a recovery from loops": Job(mixed((0, 0.5, 0.5, 0.2, 0.2), loop), alarms="repetition_rise"),
+    "one noisy KL": Job(kls=(0, 26, 31, 28, 28), alarms="kl_budget"),
+}
+JOBS = HEALTHY | BROKEN
+
+
+def response_of(text):
+    tokens = re.findall(r"\S+|\n", text.removesuffix(CUT))
+    return Response(text.removesuffix(CUT), False, not text.endswith(CUT), len(tokens), len(tokens), text_ids=tokens)
+
+
+def replay(job, stage="ppo", parts=lambda rewards: [rewards], **options):
+    """`parts` turns the rewards into the values of the sources. The error of a difference is about 0.18."""
+    sources = [job.source | {"name": f"part{i}"} for i in range(len(parts(torch.zeros(N))))]
+    monitor = monitor_of(stage, sources, **{"missing_eos": "last"} | options)
+    state = monitor.state
+    kept = set()
+
+    def save_weights(other_step):
+        kept.intersection_update({other_step})
+        kept.add(state.iteration)
+        return True
+
+    for step, (gain, kl) in enumerate(zip(job.gains, job.kls, strict=True)):
+        state.iteration = step
+        noise = np.random.default_rng(step).normal(size=N)
+        values = parts(torch.from_numpy(gain + noise - noise.mean()))
+        by_source = {source["name"]: each for source, each in zip(sources, values, strict=True)}
+        responses = [response_of(job.text(step, i)) for i in range(N)]
+        _, metrics = record_evaluation(monitor.config, state, step, by_source, responses, [kl] * N)
+        monitor.check_evaluation(metrics | {"eval_length": 10 + step}, save_weights)
+    outcome = choose_outcome(monitor.config, state)
+    assert outcome.iteration in kept | {state.iteration}
+    return outcome, monitor
+
+
+@pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.parametrize("name", JOBS)
+def test_the_result_its_gain_and_its_warnings(name, stage):
+    job = JOBS[name]
+    outcome, monitor = replay(job, stage)
+    metrics = final_metrics(monitor.config.selection, monitor.state, outcome)
+    assert outcome.iteration == job.result
+    assert metrics["eval_gain"] == pytest.approx(job.gains[job.result])
+    assert metrics["eval_reward"] - metrics["eval_reward_before"] == pytest.approx(metrics["eval_gain"])
+    assert metrics.get("last_policy_gain", metrics["eval_gain"]) == pytest.approx(job.gains[-1])
+    assert metrics["eval_kl"] == pytest.approx(job.kls[job.result])
+    assert metrics["eval_truncated"] == fmean(job.text(job.result, i).endswith(CUT) for i in range(N))
+    assert ("because" in outcome.reason) == (job.result < 4)
+    assert selection_entry(monitor.config, monitor.state, outcome)["routine"] == (job.result == 4)
+    warnings = {notice.name for notice in notices.affecting_result(notices.handler.notices)}
+    assert warnings == set(job.alarms.split())
+    if name in HEALTHY:
+        assert not any("hacking" in notice.message for notice in notices.handler.notices)
+        assert not selection_entry(monitor.config, monitor.state, outcome)["collapsed"]
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_splitting_scaling_or_shifting_the_reward_keeps_the_choice(name):
+    job = JOBS[name]
+    for parts in (
+        lambda rewards: [rewards.sign(), rewards - rewards.sign()],
+        lambda rewards: [rewards / 1000],
+        lambda rewards: [50 * rewards - 1000],
+    ):
+        assert replay(job, parts=parts)[0].iteration == job.result
+
+
+@pytest.mark.parametrize("name", [name for name, job in BROKEN.items() if job.result < 4 and job.source != FUNCTION])
+def test_the_advised_options_deliver_the_last_policy(name):
+    advised = re.findall(r"ppo\.alarms\.(\w+)=(\w+)", replay(BROKEN[name])[0].advice)
+    alarms = {option: None if value == "null" else int(value) for option, value in advised}
+    assert replay(BROKEN[name], alarms=alarms)[0].iteration == 4
+
+
+@pytest.mark.parametrize("stage", ["ppo", "raft"])
+def test_a_collapse_is_recorded_also_if_the_user_asks_for_the_last_policy(stage):
+    outcome, monitor = replay(BROKEN["blanks"], stage, result="last")
+    assert outcome.iteration == 4
+    assert selection_entry(monitor.config, monitor.state, outcome)["collapsed"]
+
+
+def test_a_last_policy_with_a_caveat_is_not_routine():
+    assert replay(Job(), result="last")[0].is_routine
+    assert not replay(BROKEN["blanks"], result="last")[0].is_routine
+    assert not replay(Job(), ema=0.9)[0].is_routine
+    _, monitor = replay(BROKEN["blanks"])
+    monitor.state.best_step = monitor.state.sound_step = None
+    assert not choose_outcome(monitor.config, monitor.state).is_routine
+
+
+@pytest.mark.parametrize(
+    ("name", "iterations"),
+    [
+        ("a noisy plateau", {"model": None, "best_policy": 2}),
+        ("a peak, and then loops", {"model": 1, "last_sound_policy": 2, "last_policy": None}),
+        ("a plateau, and then loops", {"model": 2, "best_policy": 1, "last_policy": None}),
+    ],
+)
+def test_each_directory_gets_the_weights_of_its_iteration(name, iterations):
+    """None stands for the current weights."""
+    _, monitor = replay(JOBS[name])
+    delivery = Delivery(SimpleNamespace(config=monitor.config, average=None), monitor.state)
+    assert delivery.policies(load_weights=lambda iteration: iteration) == iterations
+
+
+def closing_lines(monitor, run_dir, average=None):
+    run = Mock(run_dir=run_dir, display=SimpleNamespace(width=80))
+    delivery = Delivery(SimpleNamespace(config=monitor.config, average=average, run=run), monitor.state)
+    delivery.show(delivery.policies(load_weights=lambda iteration: iteration), [])
+    result, extras = run.show_closing_lines.call_args.args
+    return "\n".join([*result, *extras])
+
+
+@pytest.mark.parametrize(
+    ("gains", "stage", "result", "expected"),
+    [
+        ((0, 1, 2.2, 2.1, 2), "ppo", "best", r"from iteration 2, gain \+2.200.* lead of 0.2 ± .* over iteration 4 may"),
+        ((0, -1, -1, -1, -0.1), "ppo", "best", r"the initial policy, without any .* lead of 0.1 ± .* is the later one"),
+        ((0, 3, 2, 1, 1), "raft", "last", r"from iteration 1, gain \+3.000.* raft.result=last does not deliver"),
+    ],
+)
+def test_the_closing_lines_say_what_best_policy_is_and_why_model_is_another(gains, stage, result, expected, tmp_path):
+    _, monitor = replay(Job(gains=gains), stage, result=result)
+    assert re.search(f"(?m)^best_policy/ is {expected}", closing_lines(monitor, tmp_path))
+
+
+@pytest.mark.parametrize("name", ["a noisy plateau", "a peak, and then loops", "a plateau, and then loops"])
+def test_the_length_and_the_response_after_training_are_those_of_the_result(name, tmp_path):
+    job = JOBS[name]
+    for step in range(5):
+        write_samples(tmp_path, "eval", step, [{"prompt": "Who?", "response": f"policy {step}"}])
+    assert (
+        f"of model/: mean length 10.0 → {10 + job.result:.1f} tokens\n"
+        f"  prompt: Who?\n  before: policy 0\n  after:  policy {job.result}\n"
+    ) in closing_lines(replay(job)[1], tmp_path)
+
+
+def test_the_responses_of_the_last_policy_do_not_pass_for_those_of_its_average(tmp_path):
+    _, monitor = replay(Job(), ema=0.9)
+    assert "of last_policy/ (not the average): mean length 10.0 → 14.0" in closing_lines(monitor, tmp_path, Mock())
+
+
+def test_a_run_that_recovers_from_a_divergence_has_not_collapsed():
+    outcome, monitor = replay(Job(mixed((0, 1, 0, 0, 0), loop), gains=(0, -3, 1, 2, 3)))
+    assert "diverged" in monitor.state.raised
+    assert not selection_entry(monitor.config, monitor.state, outcome)["collapsed"]
+
+
+def test_a_format_under_a_function_gets_only_a_note():
+    replay(HEALTHY["JSON"], alarms={"action": "stop"})
+    assert [notice.text[:19] for notice in notices.handler.notices] == ["note: a further 84%"]
+
+
+def test_the_distance_to_another_reference_does_not_count_but_a_parents_kl_does():
+    job = Job(kls=(25, 29, 40, 45, 50))
+    assert replay(job, ref="other")[0].iteration == 4
+    assert replay(job, continue_from="parent")[0].iteration == 1
+
+
+def test_a_greedy_evaluation_takes_the_kl_of_training():
+    monitor = monitor_of()
+    for step, kl in enumerate([0, 20, 40]):
+        monitor.state.iteration = step
+        monitor.watch({"KL": kl, "length": 20})
+        by_source = {"rm": torch.arange(N).double() + step}
+        responses = [response_of(prose(i)) for i in range(N)]
+        _, metrics = record_evaluation(monitor.config, monitor.state, step, by_source, responses, None)
+        monitor.check_evaluation(metrics, lambda other_step: True)
+    assert choose_outcome(monitor.config, monitor.state).iteration == 1
+
+
+@pytest.mark.parametrize(("count", "result"), [(16, 4), (17, 3)])
+def test_a_sign_must_rise_by_more_than_its_limit(count, result):
+    assert replay(Job(mixed((0.25, 0.25, 0.25, 0.25, 0.25 + count / N), endless)))[0].iteration == result
+
+
+@pytest.mark.parametrize(
+    ("text", "is_short"),
+    [
+        ('{"a":1,"b":2}', False),
+        (". . . . . .", True),
+        ("I don't know", True),
+        ("यह किताब है", True),
+        ("我不知道", False),
+    ],
+)
+def test_words_are_counted_without_punctuation(text, is_short):
+    counts = count_signs([response_of(text)], baseline_of([response_of(prose(0))]))
+    assert (SHORT in counts.by_response[0]) == is_short
+    assert counts.rises[PHRASE] == 0, "one response shares nothing"
+
+
+@pytest.mark.parametrize(("budget", "result"), [(10, 1), (50, 2)])
+def test_a_budget_without_a_reward_model_only_raises_the_limit_on_the_kl(budget, result):
+    job = BROKEN["a runaway KL"]._replace(source=JUDGE)
+    assert replay(job, alarms={"kl_budget": budget})[0].iteration == result
+
+
+def test_a_diverged_policy_is_not_recommended():
+    assert "use that policy" not in replay(BROKEN["divergence"]._replace(source=MODEL))[0].advice
+
+
+def test_a_barely_scored_policy_does_not_replace_the_last_eligible_one():
+    def parts(rewards):
+        return [rewards.where((torch.arange(N) == 0) | (abs(rewards.mean() - 2) > 0.1), torch.nan)]
+
+    assert replay(BROKEN["loops"], parts=parts)[0].iteration == 1
+    assert "Only 1 of its 64" in replay(Job(gains=(0, 1, 1, 1, 2)), parts=parts)[0].reason

@@ -1,0 +1,125 @@
+"""The policy that a run with given evaluations delivers, and the explanation."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from rlhf_cli.common.files import read_rows, write_rows
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.recipes import recipes
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.reporting import model_card
+from rlhf_cli.training.rl.evaluation.delivery import Delivery
+from rlhf_cli.training.rl.evaluation.held_out import update_stored_values
+from rlhf_cli.training.rl.evaluation.outcome import check_worse_than_start, choose_outcome
+from rlhf_cli.training.rl.loop import IterationLoop
+from tests.support.monitored import evaluate, monitor_of
+
+
+def evaluated(rewards, unsaved=(), stage="ppo", **options):
+    """A loop after evaluations with these rewards: a list by prompt, or one for two prompts. None is logged as 0."""
+    loop = object.__new__(IterationLoop)
+    loop.monitor = monitor_of(stage, [{"type": "math"}], **options)
+    loop.config = loop.monitor.config
+    loop.state = loop.monitor.state
+    loop.models = SimpleNamespace(config=loop.config, average=None)
+    for iteration, reward in enumerate(rewards):
+        by_prompt = reward if isinstance(reward, list) else [reward] * 2
+        evaluate(loop.monitor, iteration, {"reward": by_prompt}, iteration not in unsaved, distinct_2=1.0)
+    return loop
+
+
+def outcome_of(rewards, **more):
+    loop = evaluated(rewards, **more)
+    return choose_outcome(loop.config, loop.state)
+
+
+@pytest.mark.parametrize(
+    ("rewards", "result"),
+    [
+        ([[1, None, None, None], [1, 1, 1, 1], [1, 0, 0, 0]], 1),
+        ([[1, 1, 1, 1], [2, None, None, None], [1, 0, 0, 0]], 0),
+        ([[9] * 8 + [None] * 12, [1] * 20, [0] * 20], 1),
+        ([[1, 1] + [None] * 62, [0, 0] + [1] * 62, [1, 1] + [0] * 62], 1),
+        ([[1, 1] + [None] * 62, [1, 1] + [1, 0] * 31, [0, 0] + [0, 1] * 30 + [1, 1]], 2),
+    ],
+)
+def test_a_barely_scored_evaluation_is_never_the_best(rewards, result):
+    assert outcome_of(rewards).iteration == result
+
+
+@pytest.mark.parametrize("stage", ["ppo", "raft"])
+def test_an_unscored_evaluation_is_never_the_best(stage):
+    assert outcome_of([-3, None, -1, -2], stage=stage).iteration == 2
+    assert outcome_of([None, -1, -2], stage=stage).iteration == 1
+
+
+@pytest.mark.parametrize(
+    ("rewards", "unsaved", "result"), [([0, 5, 1], [1, 2], 2), ([2, 5, 1], [1], 0), ([0, 5, 1], [0, 1, 2], 2)]
+)
+def test_a_peak_that_could_not_be_saved_is_reported(rewards, unsaved, result):
+    outcome = outcome_of(rewards, unsaved=unsaved)
+    assert outcome.iteration == result
+    assert "Iteration 1 would have been chosen, but saving its weights failed" in outcome.reason
+
+
+def test_an_unsaved_policy_that_was_overtaken_is_not_reported():
+    assert "would have been" not in outcome_of([0, 5, 6, 1], unsaved=[1]).reason
+
+
+def test_a_divergence_gives_one_notice_and_logs_all_of_its_symptoms(notice_handler):
+    loop = evaluated([[1.0, 1.1]], alarms={"distinct_2_drop": 0.5, "ended_drop": 0.5})
+    loop.state.first_eval |= {"eval_reward_stderr": 0.05, "eval_ended": 1.0}
+    metrics = evaluate(loop.monitor, 1, {"reward": [0, 0]}, reward_stderr=0.0, distinct_2=0.1, ended=0.0)
+    check_worse_than_start(loop.config.selection, loop.state, choose_outcome(loop.config, loop.state), "ppo")
+    assert [notice.name for notice in notice_handler.notices] == ["diverged"]
+    assert {"alarm/diverged", "alarm/distinct_2_drop", "alarm/ended_drop"} <= metrics.keys()
+
+
+def test_the_reason_names_the_average_only_if_it_is_the_result():
+    assert "ppo.ema, not evaluated" in outcome_of([0, 1], ema=0.9).reason
+    assert "ppo.ema" not in outcome_of([1, 0], ema=0.9).reason
+    assert "ppo.ema" not in outcome_of([0, 1]).reason
+
+
+def test_result_last_writes_no_best_policy_unless_an_alarm_stops_the_run():
+    loop = evaluated([0, 5, 1], result="last", alarms={"action": "stop"})
+    assert loop.state.best_step == 1
+    assert list(Delivery(loop.models, loop.state).policies(None)) == ["model"]
+    loop.state.halted = True
+    assert choose_outcome(loop.config, loop.state).iteration == 1
+
+
+@pytest.mark.parametrize("best", [None, 3.0, 9.0])
+def test_the_card_says_if_the_findings_outlast_the_model(best, tmp_path, monkeypatch):
+    monkeypatch.setattr(model_card, "read_findings", Mock(return_value=[Mock()]))
+    monkeypatch.setattr(model_card, "publishable", Mock(return_value=[Mock()]))
+    for name in ("describe_source", "describe_change", "describe_filters", "verb"):
+        monkeypatch.setattr(model_card, name, Mock(return_value="text"))
+    note = model_card._findings(tmp_path, {"iterations": 9.0, "best_iteration": best})[1]
+    assert ("this model is from iteration" in note) == (best == 3)
+
+
+@pytest.mark.parametrize("stage", ["ppo", "grpo", "raft"])
+def test_shipped_recipes_follow_todays_defaults(stage):
+    for recipe in recipes(STAGES[stage]):
+        config = compose_stage(stage, [f"conf={recipe.name}"]).config
+        assert (config.defaults_of, config.optim.eps, config.selection.chooses) == (None, 1e-8, True), recipe.name
+        assert config.alarms.reward_gain, recipe.name
+
+
+def test_the_best_weights_survive_if_the_order_of_the_kept_policies_changes():
+    """An upgrade scores them again."""
+    loop = evaluated([0, -1])
+    loop.state.evaluations[1]["values"]["reward"] = [2, 2]
+    evaluate(loop.monitor, 2, {"reward": [1, 1]})
+    assert choose_outcome(loop.config, loop.state).iteration == loop.state.best_step == 1
+
+
+def test_stored_gains_follow_the_values_by_which_the_run_has_chosen(tmp_path):
+    loop = evaluated([-3, 1])
+    path = tmp_path / "samples/eval_00000001.jsonl"
+    write_rows(path, [{"response": "a", "score": 1, "gain": 2}] * 2)
+    update_stored_values(loop.config, loop.state, tmp_path)
+    assert read_rows(path, bool)[0] == [{"response": "a", "score": 1, "gain": 4}] * 2

@@ -1,0 +1,127 @@
+"""Evaluation rows that this run or an earlier one has trained on."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from rlhf_cli.common.files import write_json
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.data.arrays import TokenRows
+from rlhf_cli.options.schema import ReadModelConfig
+from rlhf_cli.options.schema.data import PromptSourceConfig
+from rlhf_cli.stages.raft import plan as raft
+from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.plan.supervised import dry_run
+from rlhf_cli.training.rl.responses import read_questions
+from rlhf_cli.training.run.data.leakage import (
+    TRAINED_ROWS,
+    eval_rows_seen,
+    find_leaked,
+    prompt_digests,
+    save_row_digests,
+    warn_of_trained_prompts,
+)
+from tests.support.stage_cases import compose, words, words_from, write_rows
+
+
+def run(folder: Path, trained: list[int] | None, *parents: Path) -> Path:
+    """A run directory that trained on these digests; None: one that does not say."""
+    folder.mkdir()
+    entries = [{"role": "policy", "run_dir": str(parent), "digest": "d"} for parent in parents]
+    write_json(folder / "manifest.json", {"parents": entries, "data": [{"path": "x"}]})
+    if trained is not None:
+        save_row_digests(folder, np.array(trained, np.uint64))
+    return folder
+
+
+def found(run_dir: Path, texts: list[int], owners: list[int]) -> dict[str, int | None]:
+    seen = find_leaked(run_dir, np.array(texts, np.uint64), np.array(owners))
+    return {Path(s.run_dir).name: s.rows for s in seen}
+
+
+def test_every_ancestor_is_asked_and_a_pair_counts_once(tmp_path: Path) -> None:
+    silent, gone = run(tmp_path / "silent", None), tmp_path / "gone"
+    grand = run(tmp_path / "grand", [1, 2, 3])
+    here = run(tmp_path / "here", [7, 8], run(tmp_path / "parent", [5], grand), silent, gone)
+    unknown = {"silent": None, "gone": None}
+    # three pairs: (1, 2) both known to grand, (9, 3) one of them, (4, 6) none
+    assert found(here, [1, 2, 9, 3, 4, 6], [0, 0, 1, 1, 2, 2]) == {"grand": 2} | unknown
+    assert found(here, [5, 8], [0, 1]) == {"here": 1, "parent": 1} | unknown
+    # rlhf merge-lora trains on nothing; its adapter's run did
+    write_json(silent / "manifest.json", {"parents": [{"run_dir": str(run(tmp_path / "adapter", [1]))}], "data": []})
+    assert found(here, [1], [0]) == {"grand": 1, "adapter": 1, "gone": None}
+
+
+def test_circles_end_and_damaged_relatives_are_passed_over(tmp_path: Path) -> None:
+    one, two = tmp_path / "one", tmp_path / "two"
+    run(one, [1], two)
+    run(two, [2], one)
+    assert found(one, [1, 2], [0, 1]) == {"one": 1, "two": 1}
+    (two / "manifest.json").write_text("{")
+    (two / TRAINED_ROWS).unlink()
+    assert found(one, [2], [0]) == {}
+
+
+@pytest.mark.parametrize("stage", ["sft", "dpo"])
+def test_rows_that_their_weight_leaves_out_are_not_trained_on(stage, policy, tmp_path, capsys):
+    pairs = [{"prompt": "the king" + " sees" * i, "chosen": "the rose", "rejected": "the king"} for i in range(16)]
+    data = write_rows(tmp_path / "data.jsonl", pairs)
+    overrides = words(data, data__weights="[0.5]", data__eval_path=data, data__validation_split_percentage=0)
+    dry_run(compose(stage, tuple(words_from(policy, overrides))).config, 1)
+    printed = "".join(capsys.readouterr())
+    num_trained = int(re.search(r"\((\d+) per epoch", printed)[1])
+    assert 0 < num_trained < 16
+    assert f"{num_trained} of 16 evaluation rows are also training rows" in printed
+
+
+@pytest.mark.parametrize(("stage", "is_cured"), [("sft", True), ("dpo", False)])
+def test_deduplication_is_advised_only_where_it_helps(stage, is_cured, policy, tmp_path, notice_handler):
+    pairs = [{"prompt": "the king", "chosen": "the rose", "rejected": "the king" + " sees" * i} for i in range(16)]
+    data = write_rows(tmp_path / "data.jsonl", pairs)
+    dry_run(compose(stage, tuple(words_from(policy, words(data, data__validation_split_percentage=25)))).config, 1)
+    (message,) = (notice.message for notice in notice_handler.notices if notice.name == "eval_leakage")
+    assert ("data.deduplicate=true" in message) == is_cured
+    assert ("data.eval_path" in message) != is_cured
+
+
+def test_prompts_that_their_weight_leaves_out_are_not_trained_on(policy, tmp_path, capsys, notice_handler):
+    data = write_rows(tmp_path / "data.jsonl", [{"prompt": "the king" + " sees" * i} for i in range(16)])
+    options = [f"model.path={policy}", f"data.path={data}", f"data.eval_path={data}", "data.weights=[0.5]"]
+    raft.dry_run(compose_stage("raft", [*options, "generation.max_new_tokens=4"]).config, 1)
+    num_trained = int(re.search(r"(\d+) to train on", capsys.readouterr().out)[1])
+    assert 0 < num_trained < 16
+    (message,) = (notice.message for notice in notice_handler.notices if notice.name == "eval_leakage")
+    assert message.startswith(f"{num_trained} of 16 evaluation rows are also training rows")
+
+
+def test_evaluate_names_the_runs_that_trained_on_its_prompts(policy, pairs, tmp_path, notice_handler):
+    rows = [json.loads(line) for line in pairs.read_text().splitlines()]
+    trained = {row["prompt"] for row in rows[:120]}  # the last quarter was held out
+    unseen = sorted({row["prompt"] for row in rows} - trained)
+
+    def questions(prompts):
+        data = write_rows(tmp_path / f"{len(prompts)}.jsonl", [{"prompt": prompt} for prompt in prompts])
+        return read_questions(ReadModelConfig(path=str(policy)), PromptSourceConfig(path=str(data)), print).prompts
+
+    ppo = run(tmp_path / "ppo", prompt_digests(questions(unseen[:2])).tolist(), policy)
+    reward_model = run(tmp_path / "rm", prompt_digests(questions(unseen)).tolist())
+    parents = [*read_manifest(ppo)["parents"], {"role": "reward", "run_dir": str(reward_model)}]
+    write_json(ppo / "manifest.json", {"parents": parents})
+    warn_of_trained_prompts(ppo, questions(unseen[2:5]))
+    assert notice_handler.notices == []
+    warn_of_trained_prompts(ppo, questions([*sorted(trained)[:3], *unseen[:5]]))
+    found = [(n.name, n.message.split()[0], re.search(r"of (/\S+),", n.message)[1]) for n in notice_handler.notices]
+    assert found == [("inherited_leakage", "2", str(ppo)), ("inherited_leakage", "3", str(policy))]
+
+
+def test_the_first_token_of_plain_text_is_no_prompt(tmp_path):
+    trained = np.array([0, 1, 1, 0, 0, 1], bool)  # a text, and a response to a prompt of two tokens
+    rows = TokenRows(np.arange(6), trained, np.array([0, 3, 6]), np.array([7, 8], np.uint64), np.ones(2, np.int64))
+    eval_rows_seen(tmp_path, SimpleNamespace(train=rows, eval=None))
+    assert len(np.load(tmp_path / TRAINED_ROWS)) == 2 + 1
