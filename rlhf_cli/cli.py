@@ -21,7 +21,7 @@ from rlhf_cli.config.hints.commands import unknown_command
 from rlhf_cli.config.hints.flags import explain, is_flag
 from rlhf_cli.config.hints.messages import unknown_option
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, ConfigError, Problem, RlhfError, message
-from rlhf_cli.install.system import require_linux
+from rlhf_cli.node.system import require_linux
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.options.schema.options import collect
 from rlhf_cli.reporting.next_commands import without_next_commands
@@ -49,7 +49,7 @@ TOOLS = {
     "quickstart": "rlhf_cli.commands.quickstart",
     "init": "rlhf_cli.commands.init",
     "download": "rlhf_cli.download.command",
-    "install-vllm": "rlhf_cli.install.vllm",
+    "install-vllm": "rlhf_cli.commands.install_vllm",
     "check-gpu": "rlhf_cli.gpu_check",
 }
 

@@ -58,7 +58,7 @@ setup() {
             else
                 cp "$root/scripts/tested-versions.txt" "$versions"
                 # The default torch needs CUDA 13. Ask the driver before downloading gigabytes that cannot run.
-                index="$(PYTHONPATH="$root" python -m rlhf_cli.install.system)" || return 2
+                index="$(PYTHONPATH="$root" python -m rlhf_cli.node.system)" || return 2
                 if [[ -n "$index" ]]; then
                     python -m pip install --quiet --disable-pip-version-check --index-url "$index" \
                         "$(grep '^torch==' "$versions")" || return 1
@@ -75,7 +75,7 @@ setup() {
     done
     # `setup test` also tries this extra. A caller that requires it names it.
     [[ "$extras" == test ]] || return 0
-    if ! missing="$(python -m rlhf_cli.install.compilers 2>&1)"; then
+    if ! missing="$(python -m rlhf_cli.node.compilers 2>&1)"; then
         echo "warning: the tests of Reasoning Gym, OpenEnv and built kernels are skipped: ${missing#error: }" >&2
     elif ! setup test test-environments; then
         echo "warning: Reasoning Gym and OpenEnv could not be installed, so their tests are skipped" >&2
@@ -87,7 +87,7 @@ setup_cuda() {
     local root
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
     activate_environment "$root/.venv-cuda" --isolated || return
-    PYTHONPATH="$root" python -m rlhf_cli.install.compilers || return
+    PYTHONPATH="$root" python -m rlhf_cli.node.compilers || return
     python -m pip install --quiet --disable-pip-version-check --no-compile torch==2.14.1 || return 1
     setup test-cuda
 }

@@ -37,7 +37,7 @@ jobs:
       - name: Install the CPU build of torch
         run: |
           python -m venv .venv
-          index="$(python -c 'from rlhf_cli.install.system import TORCH_INDEX; print(TORCH_INDEX)')"
+          index="$(python -c 'from rlhf_cli.node.system import TORCH_INDEX; print(TORCH_INDEX)')"
           .venv/bin/pip install --index-url "$index/cpu" "$(grep '^torch==' scripts/tested-versions.txt)"
       - name: Run scripts/test.sh and scripts/test.sh --slow
         run: .ci/run

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
-from rlhf_cli.install.llama_cpp import missing_tools
+from rlhf_cli.node.llama_cpp import missing_tools
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.block import repeated_values
 from rlhf_cli.options.schema.evaluation import EvaluationConfig

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rlhf_cli.common.files import memory_file
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.sandbox import ENVIRONMENT, NAMESPACE_ADVICE, bubblewrap, python_command
+from rlhf_cli.node.sandbox import ENVIRONMENT, NAMESPACE_ADVICE, bubblewrap, python_command
 
 if TYPE_CHECKING:
     from rlhf_cli.options.schema import ToolConfig

@@ -18,9 +18,9 @@ from rlhf_cli.export.projector import ANY_SIZE
 from rlhf_cli.export.source import Source
 from rlhf_cli.export.tokenizer_files import prepare_for_converter
 from rlhf_cli.export.verify import MAX_KL, Verification, verify
-from rlhf_cli.install.llama_cpp import INSTALL, SERVER, find_program
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_FILES, copy_files, model_folder, read_settings
+from rlhf_cli.node.llama_cpp import INSTALL, SERVER, find_program
 from rlhf_cli.options.schema import ExportTargetConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.store.layout import CONFIG

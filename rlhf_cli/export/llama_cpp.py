@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
-from rlhf_cli.install.llama_cpp import CONVERTER, NEEDS_QUANTIZER, QUANTIZER, checkout, find_program, interpreter
+from rlhf_cli.node.llama_cpp import CONVERTER, NEEDS_QUANTIZER, QUANTIZER, checkout, find_program, interpreter
 from rlhf_cli.options.schema import ExportTargetConfig
 
 NUM_LOG_LINES = 8

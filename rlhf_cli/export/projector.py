@@ -27,9 +27,9 @@ from rlhf_cli.export.probes import IMAGE_QUESTION, IMAGE_RESPONSE, draw_image
 from rlhf_cli.export.server import MEDIA_MARKER, Server, serve
 from rlhf_cli.export.source import Source, load_reference
 from rlhf_cli.export.verify import MAX_KL, SERVER_CONTEXT_LENGTH, Verification, compare_position, next_tokens, summarize
-from rlhf_cli.install.llama_cpp import SERVER, find_program
 from rlhf_cli.models.vision.inputs import TOKEN_TYPES
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportTargetConfig
 from rlhf_cli.reporting.display import Display
 

@@ -17,7 +17,7 @@ from rlhf_cli.common.wrapping import print_help
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, install_hint, message, require_local
 from rlhf_cli.gpu_check.sizes import SIZES, largest_size
-from rlhf_cli.install.gpus import visible_gpus
+from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.schema.generation import VllmConfig
 
 if TYPE_CHECKING:

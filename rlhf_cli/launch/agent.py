@@ -26,10 +26,10 @@ from typing import Any, NamedTuple
 from rlhf_cli.common.files import memory_file, write_text
 from rlhf_cli.common.messages import tell
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed
-from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.layout import threads_per_rank
 from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.models.memory.pinned import with_exact_sizes
+from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
 from rlhf_cli.store.manifest import has_result

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.install.gpus import visible_gpus
+from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.schema import LaunchConfig
 
 # Where one command is started on every node, these describe the job: torchrun's variables (also set by Kubeflow's

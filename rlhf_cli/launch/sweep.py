@@ -24,13 +24,13 @@ from rlhf_cli.errors import (
     RlhfError,
     message,
 )
-from rlhf_cli.install.gpus import gpu_names
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.side_by_side import Task, resources, run_side_by_side
 from rlhf_cli.launch.sweep_plan import Plan, Run, plan_sweep
 from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.launch.sweep_words import combinations, num_parallel
+from rlhf_cli.node.gpus import gpu_names
 from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.store.manifest import read_manifest

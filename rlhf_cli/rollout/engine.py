@@ -8,8 +8,8 @@ from typing import Any, Literal, Protocol
 
 from torch import nn
 
-from rlhf_cli.install.compilers import why_vllm_cannot_start
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.node.compilers import why_vllm_cannot_start
 from rlhf_cli.options.schema import EvaluateConfig, GenerateConfig, RlConfig, RolloutConfig
 from rlhf_cli.options.schema.stages.rl import beyond_vllm
 from rlhf_cli.rollout.builtin.sampler import open_slots

@@ -15,9 +15,9 @@ import torch
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.install.gpus import visible_gpus
-from rlhf_cli.install.system import unusable_gpu_message
 from rlhf_cli.models.memory.errors import is_memory_error
+from rlhf_cli.node.gpus import visible_gpus
+from rlhf_cli.node.system import unusable_gpu_message
 
 CPU = torch.device("cpu")
 NO_JIT_VARIABLE = "TORCH_DISABLE_NATIVE_JIT"

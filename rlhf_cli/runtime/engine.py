@@ -34,6 +34,7 @@ from rlhf_cli.models.memory.estimate import SPARE, shares_master_weights, steps_
 from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.models.token_rows import ROWS
 from rlhf_cli.models.vision.inputs import FEATURES, IMAGES, vision_of
+from rlhf_cli.node.host_memory import release_freed_memory
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import DeepspeedConfig, OptimConfig
 from rlhf_cli.options.schema.options import AUTO
@@ -41,7 +42,6 @@ from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.compiled.forwards import plain_kernels
 from rlhf_cli.runtime.distributed import SAVING, Ranks, any_rank, memory_phase
 from rlhf_cli.runtime.gradient_buffers import GradientBuffers
-from rlhf_cli.runtime.host_memory import release_freed_memory
 from rlhf_cli.runtime.recomputation import Recomputation
 from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
 

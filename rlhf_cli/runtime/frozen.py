@@ -24,6 +24,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.models.trainable import find_blocks
+from rlhf_cli.node.host_memory import available_host_bytes, release_freed_memory
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.runtime.distributed import (
     REFERENCE,
@@ -35,7 +36,6 @@ from rlhf_cli.runtime.distributed import (
     out_of_memory,
 )
 from rlhf_cli.runtime.engine import gathered, move_buffers
-from rlhf_cli.runtime.host_memory import available_host_bytes, release_freed_memory
 
 # Where the weights are between uses.
 #   keep      unsharded on every device, or wherever the engine that owns them has them

@@ -29,10 +29,10 @@ from rlhf_cli.export.modelfile import OllamaChat, derive_chat
 from rlhf_cli.export.projector import projector_name, write_projector
 from rlhf_cli.export.source import Source, open_source, write_full_model
 from rlhf_cli.export.tokenizer_files import prepare_for_transformers
-from rlhf_cli.install.llama_cpp import SERVER, find_program
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora.merge import warn_of_idle_adapter
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED, warn_of_lost_change
+from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportConfig, ExportTargetConfig, to_dict
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.install.gpus import count_visible, installed_gpus
 from rlhf_cli.launch import agent
 from rlhf_cli.launch.launcher import AGENT_COMMAND, run_job, slurm_command
 from rlhf_cli.launch.layout import Layout, layout, num_processes, threads_per_rank
+from rlhf_cli.node.gpus import count_visible, installed_gpus
 from rlhf_cli.options.schema import LaunchConfig
 
 

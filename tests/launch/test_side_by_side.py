@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.install import gpus
 from rlhf_cli.launch import job, layout, side_by_side
 from rlhf_cli.launch.sweep import preview_sweep, run_sweep
+from rlhf_cli.node import gpus
 
 WORDS = ["model.path=org/name", "data.path=rows.jsonl", "run_dir=s", "sweep.parallel=2"]
 

@@ -18,10 +18,10 @@ from rlhf_cli.data.parse.formats import detect_format, parse_row
 from rlhf_cli.data.prepare.prompts import open_row
 from rlhf_cli.data.rows import DialogueRow, Message, Row
 from rlhf_cli.errors import ConfigError, DataError
+from rlhf_cli.node.sandbox import SANDBOXED
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.sandbox import SANDBOXED
 from tests.support.code_rewards import ADD, needs_bwrap, score
 from tests.support.ranks import fork_context
 

@@ -14,10 +14,10 @@ import transformers
 from PIL import Image
 from safetensors.torch import load_file
 
+from rlhf_cli.commands import install_vllm as installer
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.errors import ConfigError, DataError, RunFailed
-from rlhf_cli.install import vllm as installer
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.options.schema import LoraConfig, ReadModelConfig, RolloutConfig

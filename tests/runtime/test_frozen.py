@@ -7,11 +7,11 @@ import torch
 
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.lora.adapter import add_lora, shared_copy
+from rlhf_cli.node.host_memory import available_host_bytes
 from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.reward.distributed import gather_results
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen
-from rlhf_cli.runtime.host_memory import available_host_bytes
 from rlhf_cli.runtime.process import StopRequested
 from tests.support.dist_cases import make, one_step, tiny_llama
 from tests.support.families import family_model

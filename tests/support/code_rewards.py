@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from rlhf_cli.node.sandbox import bubblewrap
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.sandbox import bubblewrap
 
 
 def why_no_sandbox() -> str:

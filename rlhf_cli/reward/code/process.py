@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from rlhf_cli.node.sandbox import ENVIRONMENT
 from rlhf_cli.reward.code.sandboxed.host import FAILED, HEADER, READY, TIMEOUT
-from rlhf_cli.sandbox import ENVIRONMENT
 
 START_SECONDS = 60.0
 GRACE_SECONDS = 0.5

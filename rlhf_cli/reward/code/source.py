@@ -11,6 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 from rlhf_cli.errors import ConfigError, DataError, Problem, RunFailed
+from rlhf_cli.node.sandbox import NAMESPACE_ADVICE, bubblewrap, python_command, supports_scratch
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.code.cases import Cases
 from rlhf_cli.reward.code.outputs import is_correct
@@ -21,7 +22,6 @@ from rlhf_cli.reward.code.sandboxed.host import FINISHED, TIMEOUT
 from rlhf_cli.reward.code.script import Script
 from rlhf_cli.reward.code.syntax import BadTests
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
-from rlhf_cli.sandbox import NAMESPACE_ADVICE, bubblewrap, python_command, supports_scratch
 
 IDLE_FACTOR = 3  # a program may sleep for this many times its CPU time
 RETRY_SECONDS = (0.1, 1.0)  # the pause before each new attempt to start a sandbox

@@ -19,10 +19,10 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.install.compilers import missing_build_tools
 from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
+from rlhf_cli.node.compilers import missing_build_tools
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.logprobs import HeadKernels
 from rlhf_cli.runtime.compiled.forwards import Method, suspendable

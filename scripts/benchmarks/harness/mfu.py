@@ -42,7 +42,7 @@ print(measured_peak_flops(device, torch.bfloat16), memory)
 
 def main(stage: str, options: argparse.Namespace, settings: dict[str, Any], env: dict[str, str], work: Path) -> int:
     """Print a table with a line for each asked shape. One that does not fit is trained with as many layers as do."""
-    from rlhf_cli.install.gpus import visible_gpus
+    from rlhf_cli.node.gpus import visible_gpus
 
     names = options.gpu or ["1b", "7b"]
     if not visible_gpus() and names != ["tiny"]:

@@ -138,7 +138,7 @@ def test_which_engine_auto_is(tmp_path: Path, monkeypatch) -> None:
     assert chosen().startswith("vllm, ")
     assert chosen(model={"trust_remote_code": True}) == "own, since vLLM does not support model.trust_remote_code"
     assert chosen(has_gpu=False) == "own, since there is no GPU"
-    monkeypatch.setattr("rlhf_cli.install.compilers.visible_gpus", lambda: 8)
+    monkeypatch.setattr("rlhf_cli.node.compilers.visible_gpus", lambda: 8)
     assert chosen().startswith("own, "), "that Python has no headers"
     assert "python3-dev" in chosen()
 

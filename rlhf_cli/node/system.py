@@ -1,6 +1,6 @@
 """The operating system, the NVIDIA driver, and the CUDA builds that run on them.
 
-`python -m rlhf_cli.install.system` prints the package index from which scripts/setup.sh must take torch, or nothing if
+`python -m rlhf_cli.node.system` prints the package index from which scripts/setup.sh must take torch, or nothing if
 the default index will do.
 """
 

@@ -1,6 +1,6 @@
 """The compiler and the headers with which kernels are built at run time.
 
-`python -m rlhf_cli.install.compilers` fails with one line if this node cannot build C++ extensions.
+`python -m rlhf_cli.node.compilers` fails with one line if this node cannot build C++ extensions.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from rlhf_cli.install.gpus import visible_gpus
+from rlhf_cli.node.gpus import visible_gpus
 
 Language = Literal["c", "c++"]
 

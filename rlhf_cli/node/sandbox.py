@@ -29,7 +29,7 @@ NAMESPACE_ADVICE = (
     " kernel.unprivileged_userns_clone kernel.apparmor_restrict_unprivileged_userns`. Where you cannot change these,"
     " run the tests on another node behind a source of type http"
 )
-SANDBOXED = Path(__file__).parent / "reward" / "code" / "sandboxed"
+SANDBOXED = Path(__file__).parents[1] / "reward" / "code" / "sandboxed"
 MOUNT_POINT = "/rlhf"  # of SANDBOXED
 SCRATCH_BYTES = 64 << 20
 # Imports the package without its parents, which need torch. The working directory must not be on the path.

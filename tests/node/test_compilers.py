@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli.install.compilers import missing_build_tools
+from rlhf_cli.node.compilers import missing_build_tools
 from tests.support.pipeline_scripts import write_tool
 
 HAS_TOOLS = shutil.which("g++") and Path(sysconfig.get_path("include"), "Python.h").is_file()

@@ -16,8 +16,8 @@ from typing import NamedTuple
 from rlhf_cli.common.messages import tell, tell_error
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import EXIT_DONE, RlhfError, RunFailed, require_local
-from rlhf_cli.install.compilers import why_vllm_cannot_start
-from rlhf_cli.install.system import TORCH_INDEX, TURING, Driver, detect_driver, require_linux, too_old
+from rlhf_cli.node.compilers import why_vllm_cannot_start
+from rlhf_cli.node.system import TORCH_INDEX, TURING, Driver, detect_driver, require_linux, too_old
 
 VLLM_VERSION = "0.32.0"
 TORCH_VERSION = "2.13.0"  # the one that this vLLM was built against

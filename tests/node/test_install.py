@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli import api, cli
+from rlhf_cli.commands.install_vllm import DEFAULT_DIRECTORY
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.install.vllm import DEFAULT_DIRECTORY
 from rlhf_cli.options.schema.generation import VllmConfig
 from tests.support import ROOT
 
