@@ -8,9 +8,9 @@ import yaml
 from safetensors import SafetensorError
 
 from rlhf_cli import cli
+from rlhf_cli.distributed.process import report_failure
 from rlhf_cli.errors import DataError
 from rlhf_cli.launch import worker
-from rlhf_cli.runtime.process import report_failure
 
 INTERNAL = [ZeroDivisionError("division by zero"), KeyError("x"), ValueError("shapes differ"), AssertionError()]
 MACHINE = [OSError(errno.ENOSPC, "No space left on device"), OSError(errno.EIO, "Input/output error")]

@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 
 from rlhf_cli import cli
 from rlhf_cli.common.messages import tell
+from rlhf_cli.distributed.process import TQDM_IN_LOGS, LogFormatter
 from rlhf_cli.errors import LONGEST, masked, message, visible
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import Table
-from rlhf_cli.runtime.process import TQDM_IN_LOGS, LogFormatter
 
 BIDI = "\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069"
 OBEYED = re.compile(f"[\x00-\x08\x0b-\x1f\x7f-\x9f{BIDI}\ud800-\udfff]")

@@ -15,12 +15,12 @@ from rlhf_cli.common.notices import Notice, affecting_result, stored_notices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.layers import listed_stages
 from rlhf_cli.config.request import read_request
+from rlhf_cli.distributed.process import rank_log
 from rlhf_cli.errors import EXIT_DONE, RlhfError
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, read_run
-from rlhf_cli.runtime.process import rank_log
 
 COLUMNS = ("stage", "result", "time", "warnings")
 EVALUATE = STAGES["evaluate"]

@@ -35,6 +35,9 @@ from rlhf_cli.data.render.tokenize import Encoder, make_encoder, tokenize_rows
 from rlhf_cli.data.render.turns import generated_message
 from rlhf_cli.data.rows import TOOLS, DialogueRow, Message, RowError, images_in
 from rlhf_cli.data.shown_images import name_mark
+from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
+from rlhf_cli.distributed.device import device_or_cpu
+from rlhf_cli.distributed.process import LogFormatter, StopRequested
 from rlhf_cli.environment.runner import EpisodeRunner, open_episodes
 from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError
 from rlhf_cli.models.load import num_positions
@@ -52,9 +55,6 @@ from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
-from rlhf_cli.runtime.device import device_or_cpu
-from rlhf_cli.runtime.process import LogFormatter, StopRequested
 
 COMMANDS = """\
 /again         sample another response to the last question

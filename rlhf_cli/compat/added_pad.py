@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.models.tokenizer import add_pad, ensure_pad
-from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.store.manifest import read_manifest
 
 ADDED_PAD = 1  # runs of this version, and only they, pad with a token that they added to the model's vocabulary

@@ -17,6 +17,7 @@ from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.compat.score_tokens import earlier_token
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.models.heads.score_token import find_score_token
 from rlhf_cli.models.save.token_ids import may_end_text
 from rlhf_cli.options.schema import RewardSourceConfig
@@ -28,7 +29,6 @@ from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.source import ResponseFormat, ScoredText
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.stops import kept_part
-from rlhf_cli.runtime.distributed import from_main
 
 STATE_VERSIONS = {"0.7.0": 3, "0.8.0": 4}  # the releases with corrections, and the RL loop state that each stores
 # These names enter the keys of stored scores; their descriptions do not.

@@ -16,10 +16,10 @@ from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
 from rlhf_cli.data.prepare.tokenized import TextFirst
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, RlConfig, StageConfig
 from rlhf_cli.options.schema.data import TextDataConfig
-from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 
 COUNTS = {"kept": "rows", "sequences": "sequences", "tokens": "tokens", "trained_tokens": "trained tokens"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from rlhf_cli.runtime.checkpoint import saved_state
+from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.store.layout import CHECKPOINTS
 
 OPTIONS = {"lr": "optim.lr", "critic_lr": "ppo.critic_lr"}

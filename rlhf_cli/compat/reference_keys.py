@@ -8,8 +8,8 @@ import transformers
 from transformers import PretrainedConfig
 
 from rlhf_cli.compat.release import started_before
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.models.architecture import caps_attention
-from rlhf_cli.runtime.distributed import broadcast_object
 
 
 def kernel_key(run_dir: Path, architecture: PretrainedConfig, attention: str, is_main: bool) -> list[str]:

@@ -18,10 +18,10 @@ import torch
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.reporting.analysis.stored import evaluation_files, response_of
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Response, Tier
-from rlhf_cli.runtime.distributed import from_main
 
 Row = dict[str, Any]
 

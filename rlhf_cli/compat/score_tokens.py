@@ -8,10 +8,10 @@ from typing import Any
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken
 from rlhf_cli.data.render.templates import TemplateChoice
+from rlhf_cli.distributed.ranks import broadcast_object, from_main
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.score_token import starting_score_token
 from rlhf_cli.options.schema import ReadModelConfig
-from rlhf_cli.runtime.distributed import broadcast_object, from_main
 
 
 def token_as_started(

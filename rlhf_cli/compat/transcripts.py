@@ -6,8 +6,8 @@ from pathlib import Path
 
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.render.templates import Template, as_trained
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import RlConfig, StageConfig
-from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.store.manifest import read_manifest
 
 

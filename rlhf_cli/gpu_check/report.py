@@ -14,11 +14,11 @@ from pathlib import Path
 import torch
 
 from rlhf_cli import __version__
+from rlhf_cli.distributed import process
 from rlhf_cli.errors import message
 from rlhf_cli.gpu_check.runs import Result
 from rlhf_cli.gpu_check.sizes import GIB
 from rlhf_cli.options.schema.generation import VllmConfig
-from rlhf_cli.runtime import process
 from rlhf_cli.store.runs.manifest import PACKAGES
 from rlhf_cli.training.plan.predict import Device
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.process import request_stop
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.gpu_check import checks
 from rlhf_cli.gpu_check.cases import Case, quoted
@@ -23,7 +24,6 @@ from rlhf_cli.launch import job
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.engine import choose_engine
-from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.predict import Device, Prediction, predict_grpo, predict_sft
 from rlhf_cli.training.plan.rl.dry_run import NO_ROOM_FOR_VLLM

@@ -2,7 +2,7 @@
 
 The launcher sends it one NodeJob on standard input, and later perhaps the number of a stop signal. When standard input
 ends, because the launcher is gone or wants an end at once, the ranks are killed. Standard output belongs to rank 0's
-messages to the user. How the ranks end is recorded in the run directory, which all nodes share (runtime/process.py).
+messages to the user. How the ranks end is recorded in the run directory, which all nodes share (distributed/process.py).
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import memory_file, write_text
 from rlhf_cli.common.messages import tell
+from rlhf_cli.distributed import process
+from rlhf_cli.distributed.process import FailureReport, ProcessExit
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed
 from rlhf_cli.launch.layout import threads_per_rank
 from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.models.memory.pinned import with_exact_sizes
 from rlhf_cli.node.gpus import visible_gpus
-from rlhf_cli.runtime import process
-from rlhf_cli.runtime.process import FailureReport, ProcessExit
 from rlhf_cli.store.manifest import has_result
 
 POLL_SECONDS = 0.1
@@ -215,7 +215,7 @@ def start_ranks(job: NodeJob, rendezvous: dict[str, str]) -> dict[int, subproces
         ranks[rank] = subprocess.Popen(
             [sys.executable, "-m", job.module, f"{job.run_dir}/config.yaml"],
             env={**env, "RANK": str(rank), "LOCAL_RANK": str(local_rank)},
-            stdin=subprocess.DEVNULL if rank else 1,  # rank 0 writes there, see runtime/process.py
+            stdin=subprocess.DEVNULL if rank else 1,  # rank 0 writes there, see distributed/process.py
             stdout=2,
             start_new_session=True,
             preexec_fn=in_rank,

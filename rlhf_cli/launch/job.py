@@ -21,6 +21,7 @@ from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.ignored import request_warnings
+from rlhf_cli.distributed.process import rank_log
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RlhfError, RunFailed, unforeseen
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
@@ -28,7 +29,6 @@ from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
 from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema import LaunchConfig
-from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.store.layout import MANIFEST, RUN_CONFIG
 from rlhf_cli.store.live import heartbeat
 from rlhf_cli.store.lock import lock

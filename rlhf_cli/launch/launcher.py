@@ -25,6 +25,8 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from rlhf_cli.common.messages import tell
+from rlhf_cli.distributed import process
+from rlhf_cli.distributed.process import FailureReport, ProcessExit
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem
 from rlhf_cli.launch.agent import NodeJob
 from rlhf_cli.launch.late_failure import report_late_failure
@@ -32,8 +34,6 @@ from rlhf_cli.launch.layout import Layout, layout, slurm_cpus, slurm_gpus
 from rlhf_cli.launch.signals import handling_signals, reported_signal
 from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR
 from rlhf_cli.options.schema import LaunchConfig
-from rlhf_cli.runtime import process
-from rlhf_cli.runtime.process import FailureReport, ProcessExit
 from rlhf_cli.store.manifest import has_result
 
 POLL_SECONDS = 0.05
@@ -67,7 +67,7 @@ NCCL_TIMEOUT = "collective operation timeout"  # followed by the stacks of its t
 TIMEOUT_TEXT = re.compile(r"timed out|socket ?timeout|collective operation timeout", re.IGNORECASE)
 PEER_LOST_TEXT = re.compile(
     rf"{TIMEOUT_TEXT.pattern}|connection (was )?(closed|reset|refused)|broken pipe|closed by (remote )?peer"
-    r"|local rank 0 failed"  # runtime/distributed.py, local_first
+    r"|local rank 0 failed"  # distributed/ranks.py, local_first
     r"|remote process exited|ncclRemoteError|ncclSystemError|DistNetworkError|recvValue failed",
     re.IGNORECASE,
 )

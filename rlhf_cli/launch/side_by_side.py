@@ -16,6 +16,7 @@ from typing import NamedTuple, TextIO
 
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.wrapping import terminal_width, wrap_line
+from rlhf_cli.distributed.process import PR_SET_PDEATHSIG
 from rlhf_cli.errors import EXIT_FAILED, ConfigError, Problem
 from rlhf_cli.launch.launcher import POLL_SECONDS
 from rlhf_cli.launch.layout import layout, threads_per_rank
@@ -23,7 +24,6 @@ from rlhf_cli.launch.signals import COMMAND_SIGNALS, caught_signals, handling_si
 from rlhf_cli.launch.sweep_words import PARALLEL
 from rlhf_cli.node.gpus import gpu_names
 from rlhf_cli.options.schema import LaunchConfig
-from rlhf_cli.runtime.process import PR_SET_PDEATHSIG
 
 
 class Resources(NamedTuple):

@@ -14,6 +14,7 @@ from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.notices import affecting_result, has_collapsed, stored_notices
 from rlhf_cli.common.wrapping import terminal_width
+from rlhf_cli.distributed.process import requested_stop
 from rlhf_cli.errors import (
     EXIT_BAD_REQUEST,
     EXIT_DONE,
@@ -32,7 +33,6 @@ from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.launch.sweep_words import combinations, num_parallel
 from rlhf_cli.node.gpus import gpu_names
 from rlhf_cli.options.schema import LaunchConfig
-from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Manifest
 

@@ -36,7 +36,7 @@ def main(argv: list[str]) -> int:
             return tell_error(error)
         return 0
     # Before the slow imports: from here on output goes to the rank's log, and stop requests are answered.
-    from rlhf_cli.runtime.process import end_rank, report_failure, start_rank
+    from rlhf_cli.distributed.process import end_rank, report_failure, start_rank
 
     process = start_rank(path.parent)
     notices.install(notices.Handler(None, path.parent))  # on rank 0, until it has a manifest
@@ -54,7 +54,7 @@ def main(argv: list[str]) -> int:
 
 def plan_stage(module: str, config: Any, world_size: int) -> None:
     """Print the dry run of the stage in this module. Like its ranks, it fails on GPUs that torch cannot use."""
-    from rlhf_cli.runtime.device import open_device
+    from rlhf_cli.distributed.device import open_device
 
     if hasattr(config, "launch"):  # the other stages run on the CPU
         open_device(takes_memory=False)

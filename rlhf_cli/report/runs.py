@@ -17,6 +17,7 @@ from rlhf_cli.common.notices import CORRECTED_REWARD, Notice, has_collapsed, sto
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
+from rlhf_cli.distributed.process import FailureReport, read_failures
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.options.schema import flatten, public
 from rlhf_cli.options.schema.effects import is_among, neutral_options
@@ -27,7 +28,6 @@ from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.reporting.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
 from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
-from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.runs.stored_run import StoredRun

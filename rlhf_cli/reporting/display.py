@@ -16,10 +16,10 @@ from rich.table import Table as RichTable
 from rich.text import Text
 
 from rlhf_cli.common.wrapping import wrap
+from rlhf_cli.distributed.process import Terminal
 from rlhf_cli.errors import message, visible
 from rlhf_cli.reporting.box import boxed
 from rlhf_cli.reporting.tables import Table
-from rlhf_cli.runtime.process import Terminal
 from rlhf_cli.store import live
 
 LINE_SECONDS = 10.0  # between two lines when there is no bar

@@ -7,10 +7,10 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 
+from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.reward.source import Progress, RewardSource, ScoredText, Stats
 from rlhf_cli.reward.where import Score
-from rlhf_cli.runtime.process import StopRequested
 
 POLL_SECONDS = 0.2
 

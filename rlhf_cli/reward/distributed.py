@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import Ranks, any_rank, gather_objects, long_work, out_of_memory
 from rlhf_cli.errors import DataError, RlhfError, RunFailed
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import Progress, RewardSource, ScoredText
 from rlhf_cli.reward.where import score_applicable
-from rlhf_cli.runtime.distributed import Ranks, any_rank, gather_objects, long_work, out_of_memory
-from rlhf_cli.runtime.process import StopRequested
 
 HEARTBEAT_SECONDS = 1.0
 

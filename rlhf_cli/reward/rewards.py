@@ -21,6 +21,7 @@ from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import PromptColumns
 from rlhf_cli.data.rows import Message, RowColumns
+from rlhf_cli.distributed.device import CPU, device_or_cpu, start_gpu
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import RewardConfig, build
 from rlhf_cli.options.schema.reward import ScorePlan, source_names
@@ -40,7 +41,6 @@ from rlhf_cli.reward.rouge import RougeSource
 from rlhf_cli.reward.shaping import Response, Scores, shape
 from rlhf_cli.reward.source import Progress, RewardSource, RunContext, ScoredText, Stats, TrainerState, describe_text
 from rlhf_cli.reward.where import applies, matches, score_applicable
-from rlhf_cli.runtime.device import CPU, device_or_cpu, start_gpu
 
 STATS = "reward_stats"  # prefix of the metrics in `Rewards.take_metrics`
 

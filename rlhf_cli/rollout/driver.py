@@ -13,14 +13,14 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.board import Board
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Counts, Demand, Generation
 from rlhf_cli.rollout.jobs import Job, JobFailed, Progress, Workload
-from rlhf_cli.runtime.board import Board
-from rlhf_cli.runtime.distributed import gather_objects
-from rlhf_cli.runtime.process import StopRequested
 
 
 class Outcome(NamedTuple):

@@ -8,6 +8,7 @@ from typing import Any, Literal, Protocol
 
 from torch import nn
 
+from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.node.compilers import why_vllm_cannot_start
 from rlhf_cli.options.schema import EvaluateConfig, GenerateConfig, RlConfig, RolloutConfig
@@ -15,7 +16,6 @@ from rlhf_cli.options.schema.stages.rl import beyond_vllm
 from rlhf_cli.rollout.builtin.sampler import open_slots
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.vllm.images import check_images, why_no_images
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 EngineName = Literal["own", "vllm"]
 

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from rlhf_cli.distributed.frozen import FrozenModel, load_frozen, with_resolved_dtype
+from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
 from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
@@ -19,8 +21,6 @@ from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.options.schema import ReadModelConfig, WritingConfig
 from rlhf_cli.options.schema.data import TemplateName
 from rlhf_cli.options.schema.options import Unset
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
-from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.store.artifacts import find_readable
 
 

@@ -39,11 +39,11 @@ from rlhf_cli.data.rows import (
     template_columns,
     transcript_columns,
 )
+from rlhf_cli.distributed.process import RankProcess, rank_log
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import AnnotateConfig, AnnotationConfig, SourceConfig, to_dict
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import opinion, short_names
-from rlhf_cli.runtime.process import RankProcess, rank_log
 from rlhf_cli.store.layout import COMPARISONS, JUDGEMENTS
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import read_manifest, update_manifest

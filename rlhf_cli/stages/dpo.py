@@ -23,6 +23,7 @@ from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.objectives.function import LossOutput, ObjectiveFunction
 from rlhf_cli.objectives.preference import TRIAL_PAIRS, PreferenceLossInputs, try_preference_loss
 from rlhf_cli.ops.losses import (
@@ -33,7 +34,6 @@ from rlhf_cli.ops.losses import (
     ranked_pairs,
 )
 from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.plan import supervised as plan
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows

@@ -14,6 +14,7 @@ from typing import Any
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import digest_file, digest_tree, directory_aside, write_json
 from rlhf_cli.data.render.templates import describe
+from rlhf_cli.distributed.process import RankProcess
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.export import hub
 from rlhf_cli.export.card import write_gguf_card
@@ -36,7 +37,6 @@ from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportConfig, ExportTargetConfig, to_dict
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card
-from rlhf_cli.runtime.process import RankProcess
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest

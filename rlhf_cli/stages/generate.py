@@ -16,6 +16,8 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.data.shown_tokens import shown_tokens
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
@@ -27,8 +29,6 @@ from rlhf_cli.reward.source import scored_response
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.storage import Row
-from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.training.plan.inference import describe_plan
 from rlhf_cli.training.rl.responses import (
     Questions,

@@ -24,10 +24,10 @@ from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
+from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.ops import ranking
 from rlhf_cli.ops.losses import at_least_fp32
 from rlhf_cli.options.schema import KtoConfig
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.plan import supervised as plan
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows

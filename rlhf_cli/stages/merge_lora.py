@@ -10,12 +10,12 @@ import torch
 
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import digest_tree
+from rlhf_cli.distributed.process import RankProcess, rank_log
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.options.schema import MergeLoraConfig, to_dict
 from rlhf_cli.reporting.closing import show_closing
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card
-from rlhf_cli.runtime.process import RankProcess, rank_log
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.merge import describe, find_inputs, load_base_with_adapter, parent_entry, write_merged_model

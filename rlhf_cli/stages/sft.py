@@ -10,10 +10,10 @@ from torch import nn
 from rlhf_cli.data import batches
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import planned_budget
+from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.models.layout.documents import takes_joined_rows
 from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.options.schema import SftConfig
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.plan.supervised import dry_run
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.session import Run, as_rank

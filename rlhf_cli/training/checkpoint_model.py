@@ -24,16 +24,16 @@ from torch import Tensor, nn
 from rlhf_cli.common.files import digest_tree, read_yaml, write_json
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.notices import Notice
+from rlhf_cli.distributed import checkpoint, zero_state
+from rlhf_cli.distributed.device import device_or_cpu
+from rlhf_cli.distributed.process import StopListener
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.options.automatic.resolver import Record, Resolver
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import STAGES, DeepspeedConfig, from_file
 from rlhf_cli.reporting.model_card import write_model_card
-from rlhf_cli.runtime import checkpoint, zero_state
-from rlhf_cli.runtime.device import device_or_cpu
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest

@@ -16,8 +16,8 @@ import torch
 from harness.compare import load, markdown
 from torch import Tensor
 
+from rlhf_cli.distributed.ranks import keep_freed_memory
 from rlhf_cli.ops import onednn
-from rlhf_cli.runtime.distributed import keep_freed_memory
 
 NUM_WEIGHTS = 20_000_000
 LAYERS = {"Llama's MLP": (1536, 576, False), "GPT-2's MLP": (768, 3072, True), "output head": (50257, 768, False)}

@@ -52,6 +52,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
@@ -62,7 +63,6 @@ from rlhf_cli.reward.model.inputs import Inputs
 from rlhf_cli.reward.model.passes import plan_passes
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.update import mini_batches
 from rlhf_cli.stages.raft.rollout import PART
 from rlhf_cli.training.plan import cost

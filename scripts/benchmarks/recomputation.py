@@ -19,13 +19,13 @@ import numpy as np
 import torch
 from harness.compare import load, markdown
 
+from rlhf_cli.distributed import ranks as distributed
+from rlhf_cli.distributed.engine import Engine, make_engine, param_groups
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.recomputation import PlannedRecomputation, enable_gradient_checkpointing
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig, OptimConfig
-from rlhf_cli.runtime import distributed
-from rlhf_cli.runtime.engine import Engine, make_engine, param_groups
 from rlhf_cli.training.plan.recomputation import LargestPass, plan_recomputation
 
 

@@ -50,13 +50,13 @@ from transformers import (
     LlamaForCausalLM,
 )
 
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.options.schema.generation import VllmConfig
 from rlhf_cli.reporting.metrics import measured_peak_flops
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm.client import VllmClient, weight_files
-from rlhf_cli.runtime.distributed import Ranks
 from tests.support.generation import generate_all
 
 PAD, BLOCK = 0, 256  # token; tokens in a block of transformers' paged cache

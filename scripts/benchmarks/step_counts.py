@@ -30,14 +30,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the simulated GP
 
 from harness.counter import LINK_BYTES, PEAK_FLOPS, StepCounter
 
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
 from rlhf_cli.models.layout.row_layout import _torch_kernels
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.models.trainable import multiplied_parameters
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.stages import dpo
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.training.rl.generation import SampleGenerator

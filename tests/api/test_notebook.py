@@ -12,7 +12,7 @@ from jupyter_client.kernelspec import KernelSpecManager
 from jupyter_client.manager import KernelManager
 
 from rlhf_cli import api
-from rlhf_cli.runtime.process import requested_stop
+from rlhf_cli.distributed.process import requested_stop
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 

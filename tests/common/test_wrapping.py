@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from rlhf_cli.commands.help import BASH_COMPLETION, COMMANDS
 from rlhf_cli.common.wrapping import terminal_width, wrap, wrap_line
+from rlhf_cli.distributed.process import Terminal
 from rlhf_cli.errors import install_hint
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.reporting.display import Display
-from rlhf_cli.runtime.process import Terminal
 from tests.support.terminals import output_of
 
 

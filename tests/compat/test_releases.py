@@ -21,13 +21,13 @@ from rlhf_cli.browse.page import Pages
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.distributed.checkpoint import saved_state
+from rlhf_cli.distributed.ranks import barrier, broadcast_object
 from rlhf_cli.options.schema import DataConfig, SourceConfig
 from rlhf_cli.reporting.analysis.findings import read_findings
 from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses, training_files
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
-from rlhf_cli.runtime.checkpoint import saved_state
-from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun

@@ -14,10 +14,10 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.config.hints.flags import explain
 from rlhf_cli.config.owners import option_owners
+from rlhf_cli.distributed.engine import make_engine, param_groups
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema import STAGES, DeepspeedConfig, OptimConfig, flatten
-from rlhf_cli.runtime.engine import make_engine, param_groups
 from rlhf_cli.training.plan.overrides import unset_options
 from tests.support.ppo_models import write_policy_run
 from tests.support.stage_cases import words, words_from, write_dialogues

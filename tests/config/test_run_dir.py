@@ -15,13 +15,13 @@ from safetensors import SafetensorError
 
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.process import read_failures, report_failure
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, length_options, neutral_options
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime.process import read_failures, report_failure
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.directory import default_run_dir, freeze

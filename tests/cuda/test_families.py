@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli.common import notices
-from rlhf_cli.runtime import distributed
+from rlhf_cli.distributed import ranks as distributed
 from tests.support.family_runs import FamilyRuns, run_words
 from tests.support.null_cuda.node import EVENTS_VARIABLE, Node
 from tests.support.null_runs import call, fallbacks, logged

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from rlhf_cli.common import notices
+from rlhf_cli.distributed.device import open_device
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.rollout.builtin import decoder, kernels
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
-from rlhf_cli.runtime.device import open_device
 from tests.support import rollout_cases
 from tests.support.families import family_model, with_long_memory
 from tests.support.null_cuda.node import GIB

@@ -12,10 +12,10 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import pack_length
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.options.schema import DataConfig
 from rlhf_cli.options.schema.options import AutoLength
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.training.run.automatic import start_dry_run
 from rlhf_cli.training.run.session import open_run

@@ -22,10 +22,10 @@ from rlhf_cli.data.prompts.encoding import TAG, decode, decode_row, encode, enco
 from rlhf_cli.data.prompts.sequence import Reply
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.rows import MAX_NESTING, DialogueRow, Message, RowColumns, TextRow, original_row
+from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import EnvironmentConfig, PromptDataConfig
-from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.training.run.data import shared_prompts
 from rlhf_cli.training.run.data.images import has_images
 from rlhf_cli.training.run.data.leakage import record_prompts

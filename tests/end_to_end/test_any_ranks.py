@@ -14,9 +14,9 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from rlhf_cli.runtime.distributed import any_rank, gather_objects
-from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.zero_state import fragments
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import any_rank, gather_objects
+from rlhf_cli.distributed.zero_state import fragments
 from rlhf_cli.stages.raft import rollout as raft_rollout
 from tests.support.by_pass import recomputing_only_above
 from tests.support.http_server import Server

@@ -14,9 +14,9 @@ import pytest
 
 from rlhf_cli import cli
 from rlhf_cli.commands.help import BASH_COMPLETION, completions
+from rlhf_cli.distributed import checkpoint
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.command_line import start, wait_for_step
 from tests.support.ranks import RankFailed

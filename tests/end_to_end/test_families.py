@@ -17,12 +17,12 @@ import torch
 from transformers.models.auto.modeling_auto import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.process import STORE_VARIABLE, rank_log
 from rlhf_cli.launch import worker
 from rlhf_cli.models.classes import classifier_name
 from rlhf_cli.models.load import meta_model, read_config
 from rlhf_cli.models.lora.adapter import adapter_size
 from rlhf_cli.options.schema import LoraConfig
-from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import simulated_gpu
 from tests.support.families import FAMILIES, NOT_PACKED, family_config

@@ -15,6 +15,9 @@ import yaml
 from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed import ranks as distributed
+from rlhf_cli.distributed.engine import has_room_to_gather, make_engine, param_groups
+from rlhf_cli.distributed.process import STORE_VARIABLE, rank_log
 from rlhf_cli.launch import worker
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_policy, new_model
@@ -26,9 +29,6 @@ from rlhf_cli.reporting import metrics as flops
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.runtime import distributed
-from rlhf_cli.runtime.engine import has_room_to_gather, make_engine, param_groups
-from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT, simulated_gpu
 from tests.support.image_runs import Runs as ImageRuns

@@ -16,11 +16,11 @@ import torch
 from safetensors.torch import load_file
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.reporting.analysis.findings import read_findings
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.out_of_memory import read_failures, record_failure
 from tests.support import pairwise_inputs as inputs

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli.runtime import recomputation
+from rlhf_cli.distributed import recomputation
 from tests.support.by_pass import recomputing_only_above
 from tests.support.family_runs import ZERO3, FamilyRuns, logged, run_words
 

@@ -17,6 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import api, cli
 from rlhf_cli.common.files import CARD_MARK, digest_tree
+from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
 from rlhf_cli.export.source import open_source
@@ -25,7 +26,6 @@ from rlhf_cli.launch.job import request_problems
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import ExportConfig, ExportedModelConfig, ExportTargetConfig, from_file
 from rlhf_cli.reporting.model_card import write_model_card
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import export
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import EXPORT_RECORD

@@ -15,11 +15,11 @@ from transformers import AutoModelForSequenceClassification
 from rlhf_cli import cli
 from rlhf_cli.common.files import write_rows, write_text
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.process import requested_stop
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.gpu_check import cases, chain_checks, checks, command, inputs, report, runs
 from rlhf_cli.gpu_check.sizes import GIB, SIZES, largest_size
 from rlhf_cli.launch import job
-from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.training.plan.predict import Device, Prediction
 from tests.support import ROOT
 from tests.support.tiny_models import small_config, tiny_tokenizer

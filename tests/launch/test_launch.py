@@ -19,10 +19,10 @@ from typing import Any
 import psutil
 import pytest
 
+from rlhf_cli.distributed.process import FailureReport, rank_log, read_failures, request_stop, write_record
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch.agent import GRACE_SECONDS, MAX_RESTARTS, NodeJob, NodeMissing, join
 from rlhf_cli.launch.launcher import SAME_SIGNAL_SECONDS, _catch_signals
-from rlhf_cli.runtime.process import FailureReport, rank_log, read_failures, request_stop, write_record
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.launch_case import Job, all_gone, until
 

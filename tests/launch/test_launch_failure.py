@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from rlhf_cli.distributed.process import FailureReport, ProcessExit, launcher_log, rank_log, write_record
 from rlhf_cli.launch import agent
 from rlhf_cli.launch.launcher import JobStart, job_result
 from rlhf_cli.launch.layout import Layout
-from rlhf_cli.runtime.process import FailureReport, ProcessExit, launcher_log, rank_log, write_record
 
 PEER_LOST = "RuntimeError: [../gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:1234"
 NO_ANSWER = "RuntimeError: Timed out waiting 10000ms for recv operation to complete"

@@ -13,13 +13,13 @@ from rlhf_cli.cli import main
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.show import show_config
+from rlhf_cli.distributed.process import request_stop
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.sweep import preview_sweep, run_sweep, split
 from rlhf_cli.launch.sweep_plan import plan_sweep
 from rlhf_cli.options.schema.bare_paths import with_quoted_paths
 from rlhf_cli.reporting.next_commands import without_next_commands
-from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.store.runs.directory import freeze
 
 INPUTS = ["model.path=org/name", "data.path=rows.jsonl"]

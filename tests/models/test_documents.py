@@ -9,6 +9,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout import long_rows, varlen
 from rlhf_cli.models.layout.documents import Documents, documents_min_length, takes_joined_rows, why_no_documents
@@ -16,7 +17,6 @@ from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout, _Select
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.training.run.model.attention import prepare_attention
 from tests.support import flash_stand_in
 from tests.support.families import FAMILIES, NOT_PACKED, automatic_model, family_model
@@ -30,7 +30,7 @@ needs_varlen = pytest.mark.skipif(varlen._torch_function() is None, reason="this
 
 @pytest.fixture(autouse=True)
 def one_rank_without_earlier_checks(monkeypatch):
-    monkeypatch.setattr("rlhf_cli.runtime.layout_probes.gather_objects", lambda value: [value])
+    monkeypatch.setattr("rlhf_cli.distributed.layout_probes.gather_objects", lambda value: [value])
     forget_checks()
     yield
     forget_checks()

@@ -10,6 +10,7 @@ from peft.tuners.lora import ParamWrapper
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from rlhf_cli.common.notices import was_raised
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.lora import add_lora, experts, merged_copies, shared_copy
@@ -17,7 +18,6 @@ from rlhf_cli.models.lora.plan import expert_parameters
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import apply_trainable
 from rlhf_cli.options.schema import LoraConfig, ModelConfig, TrainableConfig
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters, why_not_factored
 from tests.support.dist_cases import make, rows, token_loss_sum
 from tests.support.families import family_model

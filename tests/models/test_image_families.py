@@ -18,6 +18,7 @@ from rlhf_cli.data.images import load_image
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora import add_lora
@@ -33,7 +34,6 @@ from rlhf_cli.options.schema import LoraConfig, RolloutConfig, TrainableConfig
 from rlhf_cli.rollout.builtin import decoder, kernels, sampler
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import NOTHING, Request
-from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.training.rl.forward import collate_responses, collate_shared, predict_tokens
 from tests.support.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
 from tests.support.rollout_cases import use_small_cache

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import PreTrainedModel
 
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.heads import lm_head
 from rlhf_cli.models.heads.lm_head import IGNORED, enable_loss
 from rlhf_cli.models.load import new_model
@@ -19,7 +20,6 @@ from rlhf_cli.models.lora.adapter import add_lora, plain_model
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops.logprobs import IDENTITY, LogitTransform, linear_logprobs
 from rlhf_cli.options.schema import LoraConfig
-from rlhf_cli.runtime.distributed import Ranks
 from tests.support.dist_cases import first_moments
 from tests.support.dist_cases import make as make_engine
 from tests.support.tiny_models import ARCHS, noisy, small_config, tiny_model

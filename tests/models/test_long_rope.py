@@ -8,6 +8,8 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.distributed.layout_probes import why_not_shared
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
@@ -16,8 +18,6 @@ from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
 from rlhf_cli.rollout.builtin.long_rope import with_long_rope
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.training.run.model.attention import prepare_attention
 from tests.support.families import family_model
 from tests.support.tiny_models import tiny_tokenizer

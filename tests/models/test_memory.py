@@ -13,6 +13,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers import LlamaConfig, PretrainedConfig, Qwen3Config
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.row_layout import enable_layouts
@@ -21,7 +22,6 @@ from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import MemoryEstimate, RowRoom, TrainingMemory, row_room, rows_at_once
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
-from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from tests.support import ROOT
 from tests.support.families import family_config, family_model
 from tests.support.saved_bytes import saved_bytes

@@ -13,13 +13,13 @@ from torch.nn.functional import cross_entropy
 
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import collate
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.models.load import new_model
 from rlhf_cli.options.schema import SftConfig, build
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.sft import dry_run
 from rlhf_cli.training.run.model.attention import prepare_attention
@@ -39,7 +39,7 @@ PACKED = [name for name in FAMILIES if name not in NOT_PACKED]
 @pytest.fixture
 def start(monkeypatch):
     """Starts a run with packing on one rank. Returns whether it packs."""
-    monkeypatch.setattr("rlhf_cli.runtime.layout_probes.gather_objects", lambda value: [value])
+    monkeypatch.setattr("rlhf_cli.distributed.layout_probes.gather_objects", lambda value: [value])
     monkeypatch.setattr(fast_kernels, "are_allowed", True)
 
     def prepare(model, varlen_attention=True):

@@ -11,6 +11,8 @@ from transformers import AttentionInterface, JambaConfig, Qwen3_5ForCausalLM
 from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
 
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.distributed.compiled import probe
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.documents import use_documents
 from rlhf_cli.models.layout.recurrent import why_no_borders
@@ -21,8 +23,6 @@ from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import LoraConfig
-from rlhf_cli.runtime.compiled import probe
-from rlhf_cli.runtime.distributed import Ranks
 from tests.support.dist_cases import first_moments, make
 from tests.support.families import HYBRIDS, family_config, family_model, with_long_memory
 from tests.support.notices import record_notices

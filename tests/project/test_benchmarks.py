@@ -286,7 +286,7 @@ def test_the_ratios_beside_trl(name, reference_seconds, speed):
 def test_a_peer_gets_the_allocator_setting_of_our_ranks(tmp_path):
     from harness.compare import environment, peer_environment
 
-    from rlhf_cli.runtime.distributed import MOST_BYTES
+    from rlhf_cli.distributed.ranks import MOST_BYTES
 
     with mock.patch.dict(os.environ, clear=True):
         ours = environment(1, tmp_path)

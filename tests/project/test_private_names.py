@@ -11,9 +11,9 @@ PLACES = ("rlhf_cli/models/internals/", "rlhf_cli/config/hydra_internals.py")
 # What other files and folders may use. A new entry needs a test that fails when the library changes it.
 PERMITTED = {
     "rlhf_cli/ops/": "_dynamo _linear_pointwise",
-    "rlhf_cli/runtime/distributed.py": "_get_default_store default_pg_timeout default_pg_nccl_timeout",
+    "rlhf_cli/distributed/ranks.py": "_get_default_store default_pg_timeout default_pg_nccl_timeout",
     # DeepSpeed
-    "rlhf_cli/runtime/": """
+    "rlhf_cli/distributed/": """
         __compatible_ops__ compile pynvml zero_wrapper_for_fp_tensor_constructor _orig_torch_arange
         _clean_inflight_param_registry _global_grad_norm _hp_mapping _link_all_hp_params
         _prefetch_bucket_sz _max_reuse_distance_in_numel _max_available_parameters_in_numel

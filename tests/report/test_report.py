@@ -13,6 +13,7 @@ import pytest
 from rlhf_cli import api
 from rlhf_cli.cli import main
 from rlhf_cli.common.files import write_rows
+from rlhf_cli.distributed.process import FailureReport, write_record
 from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.page import render
 from rlhf_cli.report.responses import compare_responses
@@ -20,7 +21,6 @@ from rlhf_cli.report.results import results, time_and_memory
 from rlhf_cli.report.runs import find_runs, read_run, read_runs, short_names
 from rlhf_cli.report.settings import differences, settings
 from rlhf_cli.reporting.tables import Cell
-from rlhf_cli.runtime.process import FailureReport, write_record
 from tests.support.report_cases import PPO, RAFT, RM, SFT, cells, make_run, parsed, texts
 
 

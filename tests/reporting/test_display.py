@@ -13,10 +13,10 @@ from rich.cells import cell_len
 
 from rlhf_cli import cli
 from rlhf_cli.common.notices import Handler, Notice, install, notify
+from rlhf_cli.distributed.process import ESCAPES, Terminal
 from rlhf_cli.launch import job
 from rlhf_cli.reporting.closing import describe_metrics, show_closing
 from rlhf_cli.reporting.display import Display
-from rlhf_cli.runtime.process import ESCAPES, Terminal
 
 ROW = {"reward": "0.250", "KL": "0.01 ± 0.02", "length": "9", "tokens/s": "395"}
 TIMES = {"gen/score/train %": "11/18/70"}

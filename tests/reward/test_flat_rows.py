@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from rlhf_cli.data.rows import Message
+from rlhf_cli.distributed.frozen import load_frozen
 from rlhf_cli.models.heads.reward_head import use_pooled_head
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.save import save_model
@@ -19,7 +20,6 @@ from rlhf_cli.reward.model.passes import plan_passes
 from rlhf_cli.reward.model.source import load_classifier
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.runtime.frozen import load_frozen
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.reward_models import write_adapter, write_decoder, write_policy
 

@@ -14,6 +14,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForSequenceClassification, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from rlhf_cli.data.rows import Message
+from rlhf_cli.distributed.engine import sharded_loading
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads import foreign_head
 from rlhf_cli.models.heads.reward_head import (
@@ -29,7 +30,6 @@ from rlhf_cli.options.schema import DeepspeedConfig, MergeConfig, ModelConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.runtime.engine import sharded_loading
 from rlhf_cli.store.artifacts import find, find_readable
 from rlhf_cli.training.merge import find_inputs, write_merged_model
 

@@ -12,6 +12,7 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.data.sample import Response, Sample
+from rlhf_cli.distributed.frozen import load_frozen
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.policy import open_tokenizer
 from rlhf_cli.options.schema import ReadModelConfig, RewardConfig, build
@@ -19,7 +20,6 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model.source import load_classifier
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
-from rlhf_cli.runtime.frozen import load_frozen
 from tests.support.image_families import our_processor, write_image
 from tests.support.image_reward_models import Family
 from tests.support.reward_models import write_decoder

@@ -5,12 +5,12 @@ from unittest import mock
 import pytest
 import torch
 
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.distributed import own_calls
 from rlhf_cli.reward.dry_run import Workload, try_sources
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.source import ScoredText, pack_groups
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.raft.store import ResponseStore
 from tests.support import rl_cases
 from tests.support.http_server import Server

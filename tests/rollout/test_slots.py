@@ -12,6 +12,8 @@ import pytest
 import torch
 
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.distributed import board
+from rlhf_cli.distributed.ranks import barrier
 from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
@@ -21,8 +23,6 @@ from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.jobs import Job, Responses
 from rlhf_cli.rollout.request import NOTHING, Request
-from rlhf_cli.runtime import board
-from rlhf_cli.runtime.distributed import barrier
 from tests.support.rollout_cases import (
     OTHERS,
     SEED,

@@ -21,6 +21,7 @@ import torch
 from transformers import AutoConfig
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.models.load import load_policy
@@ -34,7 +35,6 @@ from rlhf_cli.rollout.vllm.client import VllmClient
 from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
 from rlhf_cli.rollout.vllm.memory import WORKSPACE, VllmNeeds, gpu_arguments
 from rlhf_cli.rollout.vllm.process import SERVER, VllmProcess
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo import dry_run
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.response_runs import run

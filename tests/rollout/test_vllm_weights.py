@@ -15,6 +15,7 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
+from rlhf_cli.distributed import engine as engines
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -26,7 +27,6 @@ from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm.client import LearnerClient, VllmClient
 from rlhf_cli.rollout.vllm.server import load_in_worker
 from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
-from rlhf_cli.runtime import engine as engines
 from tests.support.families import write_family
 from tests.support.generation import generate_all
 from tests.support.tiny_models import noisy, tiny_tokenizer

@@ -18,11 +18,11 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.ops.losses import best_and_worst
 from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.stages.dpo import PreferenceLoss, PreferenceObjective
 from rlhf_cli.stages.rm.losses import kwise_reward_loss
 from rlhf_cli.store.manifest import read_manifest
@@ -228,7 +228,7 @@ def test_labels_are_refused(run_on_ranks: Any, policy: Path, tmp_path: Path) -> 
 
 
 def run_without_a_compiler(ranks, run_dir, overrides):
-    with mock.patch("rlhf_cli.runtime.compiled.probe._agreed_problem", return_value="there is no compiler"):
+    with mock.patch("rlhf_cli.distributed.compiled.probe._agreed_problem", return_value="there is no compiler"):
         run_stage("dpo", ranks, run_dir, overrides)
 
 

@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli.runtime.distributed import barrier
-from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import barrier
 from tests.support.dist_cases import first_moments
 from tests.support.gradient_cases import assert_same_gradients
 from tests.support.stage_cases import NOUNS, run_stage, write_rows

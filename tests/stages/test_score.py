@@ -14,12 +14,12 @@ import pytest
 from rlhf_cli.data.prepare.text import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import RankedRow
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, ScoreConfig, SourceConfig
 from rlhf_cli.options.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import Rewards
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages import score
 from rlhf_cli.stages.score.results import summarise
 from rlhf_cli.stages.score.rows import survey_rows

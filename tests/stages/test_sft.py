@@ -20,12 +20,12 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.compat.added_pad import ADDED_PAD
+from rlhf_cli.distributed import checkpoint
+from rlhf_cli.distributed.engine import Engine, make_engine
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import Engine, make_engine
 from rlhf_cli.stages.sft import LanguageModelObjective
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs import manifest

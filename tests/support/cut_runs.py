@@ -12,13 +12,13 @@ from typing import NamedTuple
 from unittest import mock
 
 from rlhf_cli.data.render.clock import template_time
+from rlhf_cli.distributed import checkpoint
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.process import StopListener
 from rlhf_cli.ops import compiler
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.supervised.loop import Loop

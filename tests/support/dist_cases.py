@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlhf_cli.distributed.engine import Engine, full_shape, gathered_state_dict, make_engine, param_groups
+from rlhf_cli.distributed.ranks import Ranks, sum_over_ranks
+from rlhf_cli.distributed.zero_state import fragments, gather_fragments
 from rlhf_cli.models.load import DTYPES, new_model
 from rlhf_cli.options.schema import DeepspeedConfig, OptimConfig
-from rlhf_cli.runtime.distributed import Ranks, sum_over_ranks
-from rlhf_cli.runtime.engine import Engine, full_shape, gathered_state_dict, make_engine, param_groups
-from rlhf_cli.runtime.zero_state import fragments, gather_fragments
 from tests.support.tiny_models import small_config
 
 VOCABULARY = 33

@@ -16,9 +16,9 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from torch import Tensor
 
+from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.options.schema import MergeConfig, MergeLoraConfig
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import merge_lora
 from tests.support import ROOT
 from tests.support.families import FAMILIES, write_family

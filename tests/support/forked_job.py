@@ -3,8 +3,8 @@
 import os
 from multiprocessing.connection import wait
 
+from rlhf_cli.distributed import process
 from rlhf_cli.launch import worker
-from rlhf_cli.runtime import process
 from rlhf_cli.store.runs.directory import freeze
 from tests.support.ranks import fork_context
 from tests.support.stage_cases import compose, quick

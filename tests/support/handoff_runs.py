@@ -6,9 +6,9 @@ from unittest import mock
 
 import torch
 
+from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward import open_reward
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import export, merge_lora
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import run_words

@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from rlhf_cli.runtime.process import RankProcess, RestartRequested, end_rank, report_failure, start_rank
+from rlhf_cli.distributed.process import RankProcess, RestartRequested, end_rank, report_failure, start_rank
 
 ENVIRONMENT = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME"),
@@ -104,7 +104,7 @@ def fall_silent(run_dir: Path, rank: int, silent: bool) -> None:
     import torch
     import torch.distributed as dist
 
-    from rlhf_cli.runtime.distributed import init
+    from rlhf_cli.distributed.ranks import init
 
     (run_dir / f"imported_{rank}").touch()
     wait_for(run_dir / f"imported_{1 - rank}")  # the imports may differ by more than the timeout

@@ -13,15 +13,15 @@ import torch
 
 from rlhf_cli.common.files import digest_tree
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.engine import gathered_for_generation, gathered_state_dict
+from rlhf_cli.distributed.process import RankProcess, StopListener
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.options.schema.options import build
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import gathered_for_generation, gathered_state_dict
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.training.rl.forward import measure_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle

@@ -9,12 +9,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from rlhf_cli.distributed.engine import Engine, make_engine, param_groups
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.heads.reward_head import enable_scores, new_reward_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.options.schema import LoraConfig, PpoConfig
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import Engine, make_engine, param_groups
 from tests.support.ppo_models import Pairs, ppo_config, random_texts
 from tests.support.tiny_models import noisy, tiny_config, tiny_model
 

@@ -25,11 +25,11 @@ from unittest import mock
 from rlhf_cli.common import notices, stage_prefix
 from rlhf_cli.common.files import memory_file
 from rlhf_cli.common.messages import tell
+from rlhf_cli.distributed.process import STORE_VARIABLE, clear_last_start
 from rlhf_cli.launch.launcher import JobResult, JobStart, job_result
 from rlhf_cli.launch.layout import Layout
 from rlhf_cli.launch.worker import main
 from rlhf_cli.reporting import next_commands
-from rlhf_cli.runtime.process import STORE_VARIABLE, clear_last_start
 from tests.support import ROOT
 
 CURRENT_TEST = "PYTEST_CURRENT_TEST"
@@ -122,7 +122,7 @@ def _join(rank: int, world_size: int, folder: str, checks_collectives: bool) -> 
     descriptor = os.open(f"{folder}/rank_{rank}.log", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
-    from rlhf_cli.runtime import distributed
+    from rlhf_cli.distributed import ranks as distributed
 
     if checks_collectives:
         os.environ["TORCH_DISTRIBUTED_DEBUG"] = "DETAIL"

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from rlhf_cli.runtime.board import Board
-from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.distributed.board import Board
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.training.rl import responses
 from tests.support.stage_cases import run_stage
 

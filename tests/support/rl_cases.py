@@ -14,13 +14,13 @@ from unittest import mock
 import torch
 from safetensors.torch import load_file
 
+from rlhf_cli.distributed import checkpoint
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rollout import driver, storage
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo.flight import Flight
 from rlhf_cli.stages.raft import algorithm as raft

@@ -29,8 +29,8 @@ from torch.testing._internal.distributed import fake_pg  # noqa: F401 - register
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
+from rlhf_cli.distributed import ranks as distributed
 from rlhf_cli.ops import compiler
-from rlhf_cli.runtime import distributed
 from rlhf_cli.training.plan import disk
 from tests.support import flash_stand_in
 

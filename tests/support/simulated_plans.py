@@ -19,10 +19,10 @@ import numpy as np
 import torch
 
 from rlhf_cli.data.sample import Response, Sample
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.rollout.generation import Demand
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages import dpo
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.rm.objective import RewardModelObjective

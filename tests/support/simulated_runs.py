@@ -18,16 +18,16 @@ from unittest import mock
 import torch
 from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeConfig
 
+from rlhf_cli.distributed import layout_probes
+from rlhf_cli.distributed.board import Board
+from rlhf_cli.distributed.process import RankProcess, StopListener
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models import load
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.rollout.vllm import client as vllm
 from rlhf_cli.rollout.vllm import memory as vllm_memory
 from rlhf_cli.rollout.vllm import weights as vllm_weights
-from rlhf_cli.runtime import layout_probes
-from rlhf_cli.runtime.board import Board
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import dpo, sft
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo import rollout as ppo_rollout

@@ -16,10 +16,10 @@ from unittest import mock
 import torch
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.process import RankProcess, StopListener
+from rlhf_cli.distributed.ranks import Ranks, barrier
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.ops.fast_paths import fast_paths
-from rlhf_cli.runtime.distributed import Ranks, barrier
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import dpo, evaluate, generate, kto, score, sft
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.ppo import algorithm as ppo

@@ -22,14 +22,14 @@ from rlhf_cli import cli
 from rlhf_cli.common import files
 from rlhf_cli.common.files import directory_aside, write_json, write_rows
 from rlhf_cli.config import compose
+from rlhf_cli.distributed.checkpoint import CheckpointPart
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import EXIT_DONE
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.automatic.facts import CONTEXT
 from rlhf_cli.options.automatic.resolver import Record
 from rlhf_cli.options.schema import PpoConfig, from_file, to_dict
-from rlhf_cli.runtime.checkpoint import CheckpointPart
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.store.manifest import finished_manifest, read_manifest, update_manifest
 from rlhf_cli.store.runs import checkpoint_models as checkpoints

@@ -9,8 +9,8 @@ import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 
 from rlhf_cli.common.files import check_space, directory_aside, write_json
-from rlhf_cli.runtime.checkpoint import CheckpointPart
-from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.distributed.checkpoint import CheckpointPart
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
 from rlhf_cli.training.run.saving.contents import Output, WeightSource
 from rlhf_cli.training.run.session import Run

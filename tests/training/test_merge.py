@@ -23,13 +23,13 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, Gene
 from rlhf_cli.common.files import digest_tree, write_json
 from rlhf_cli.common.notices import was_raised
 from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import auto_class, grow_embeddings, load_policy, new_model, read_config
 from rlhf_cli.models.lora.adapter import add_lora, load_adapter, save_adapter
 from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import LoraConfig, MergeConfig, MergeLoraConfig, ModelConfig, ProgressConfig
-from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import merge_lora
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training import merge as merging

@@ -1,6 +1,6 @@
 """cuDNN's attention for long sequences, which on Hopper and later GPUs is faster than torch's FlashAttention-2.
 
-cuDNN takes tens of milliseconds to plan each new length. So it is off otherwise (runtime/distributed.py), and lengths
+cuDNN takes tens of milliseconds to plan each new length. So it is off otherwise (distributed/ranks.py), and lengths
 are rounded up here.
 
 Shapes: B rows, T tokens; H query heads, K key/value heads, D head width.

@@ -245,7 +245,7 @@ def nf4_saving(shell: PreTrainedModel, dtype: torch.dtype) -> int:
 
 
 def shares_master_weights(deepspeed: DeepspeedConfig, dtype: torch.dtype) -> bool:
-    """Whether the optimizer updates the model's weights themselves instead of a copy (runtime/in_place.py)."""
+    """Whether the optimizer updates the model's weights themselves instead of a copy (distributed/in_place.py)."""
     offloads = deepspeed.offloads("optimizer") or deepspeed.zero.get("cpu_offload")  # DeepSpeed's older name
     return dtype == torch.float32 and deepspeed.zero_stage < 3 and not offloads
 

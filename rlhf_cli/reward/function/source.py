@@ -20,6 +20,7 @@ from rlhf_cli.compat.cell_calls import CellCaller
 from rlhf_cli.compat.cells import as_value, map_cells
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
+from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ConfigError, DataError, Problem, RunFailed
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
@@ -41,7 +42,6 @@ from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VER
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards, group_indices, pack_groups
-from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.store.artifacts import at_key, find
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra

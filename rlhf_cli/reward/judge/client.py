@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import whole_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig
 from rlhf_cli.reward.client import JsonServer, Refused
 from rlhf_cli.reward.judge.prompts import COMPARISON, Question, read_verdict
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.source import Progress, Stats
-from rlhf_cli.runtime.process import StopRequested
 
 ENDPOINT = "/chat/completions"
 VERDICTS = "verdicts.jsonl"  # in the run directory

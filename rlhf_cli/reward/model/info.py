@@ -13,6 +13,7 @@ from transformers import PretrainedConfig
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken
 from rlhf_cli.data.render.templates import Template, resolve_template
+from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.classes import CLASSIFIER, is_classifier
@@ -26,7 +27,6 @@ from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
-from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.store.artifacts import OWN_CLASS, Artifact, at_key, choose_label, locate
 from rlhf_cli.store.stored_heads import GENERATES, find_head, stored_moments
 

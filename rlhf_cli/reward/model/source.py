@@ -20,6 +20,8 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.layout_probes import why_not_shared
+from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import plain_model
@@ -45,8 +47,6 @@ from rlhf_cli.reward.model.inputs import Inputs
 from rlhf_cli.reward.model.passes import ROW_TOKENS, plan_passes
 from rlhf_cli.reward.model.reader import ModelReader
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
-from rlhf_cli.runtime.distributed import out_of_memory
-from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.store.artifacts import OWN_CLASS
 
 MEASURES = ("log_prob", "probability", "margin", "logit")
@@ -175,7 +175,7 @@ class ModelSource:
 
     @cached_property
     def _passes_probe(self) -> bool:
-        """Each rank probes on its own: a sharded model allows any number of calls (runtime/frozen.py)."""
+        """Each rank probes on its own: a sharded model allows any number of calls (distributed/frozen.py)."""
         return why_not_shared(self.model, self.model, self.device) is None
 
     def _count_truncated(self, inputs: Inputs) -> None:

@@ -20,6 +20,8 @@ import torch.distributed as dist
 from torch import nn
 
 from rlhf_cli.data.sample import Response
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.errors import EXIT_FAILED, RlhfError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
@@ -40,8 +42,6 @@ from rlhf_cli.rollout.builtin.slots import MAX_SHARED_TOKENS, Slots
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import Request, fit_request
 from rlhf_cli.rollout.stops import find_stops, settled_text
-from rlhf_cli.runtime.distributed import gather_objects
-from rlhf_cli.runtime.process import StopRequested
 
 # Rows of generation.batch_size=auto on a CPU: more are no faster there.
 CPU_ROWS = 64

@@ -18,6 +18,9 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig
 
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import GENERATION, Ranks, barrier, broadcast_object, long_work, memory_phase
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model, num_positions
@@ -35,9 +38,6 @@ from rlhf_cli.rollout.vllm.images import adapt_config, check_images, image_argum
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS, gpu_arguments
 from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
-from rlhf_cli.runtime.distributed import GENERATION, Ranks, barrier, broadcast_object, long_work, memory_phase
-from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.process import StopRequested
 
 CPU_BLOCK_TOKENS = 32  # the prefix cache holds only full blocks, which by default have 128 tokens on a CPU
 CPU_CACHE_BYTES = 4 * 2**30  # the most for a KV cache on a CPU, where vLLM allocates all of it at once

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
 
+from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model
@@ -20,7 +21,6 @@ from rlhf_cli.models.memory.tower_sizes import block_widths, patches_per_token
 from rlhf_cli.options.schema.generation import VllmConfig
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.rollout.vllm.split import layers_per_gpu, usable_sizes, why_indivisible
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 GPU_ROWS = 256  # concurrent responses per GPU with batch_size=auto; vLLM runs fewer if its KV cache is full
 RESIDENT = 2 * 2**30  # vLLM's CUDA context, graphs and NCCL buffers, which it keeps while it sleeps

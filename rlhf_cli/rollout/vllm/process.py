@@ -23,11 +23,11 @@ from typing import Any, NamedTuple
 import psutil
 import torch
 
+from rlhf_cli.distributed.ranks import PHASE, VLLM, Ranks, gather_objects, launch_timeout
 from rlhf_cli.errors import EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed
 from rlhf_cli.models.memory.errors import FAILED_ALLOCATION, NO_ROOM_FOR_KV_CACHE
 from rlhf_cli.node.compilers import why_vllm_cannot_start
 from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR, fast_paths
-from rlhf_cli.runtime.distributed import PHASE, VLLM, Ranks, gather_objects, launch_timeout
 
 SERVER = Path(__file__).with_name("server.py")
 EXIT_SECONDS = 20.0

@@ -25,14 +25,14 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 from transformers.core_model_loading import revert_weight_conversion
 
 from rlhf_cli.common.files import memory_file
+from rlhf_cli.distributed.engine import gathered
+from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.internals.of_torch import is_unsaved_buffer
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.lora import merged_copies, wrapped_copies
 from rlhf_cli.models.token_rows import rows_of, with_rows_written
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
-from rlhf_cli.runtime.engine import gathered
 
 BLOCK_NAME = re.compile(r".*?\.\d+(?=\.|$)")  # model.layers.3
 SIGLIP_NAME = re.compile(r"vision_tower\.(?!vision_model\.)")

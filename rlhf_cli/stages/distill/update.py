@@ -16,13 +16,13 @@ from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import sum_over_ranks
 from rlhf_cli.models import long_rope, router
 from rlhf_cli.models.architecture import backbone, plain_model, vocab_size
 from rlhf_cli.models.heads.divergence_head import TeacherHead
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.ops.divergence import Divergence
 from rlhf_cli.options.schema import DistillMethodConfig
-from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.training.finite import check_finite
 from rlhf_cli.training.rl.forward import ResponseBatch, gather_tokens, response_batches
 from rlhf_cli.training.rl.micro_batches import count_sequences

@@ -29,6 +29,8 @@ from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import restore_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import DataError
@@ -58,8 +60,6 @@ from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
-from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
 from rlhf_cli.stages.evaluate.shown import model_inputs

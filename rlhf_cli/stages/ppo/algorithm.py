@@ -20,6 +20,7 @@ from functools import partial
 import torch
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.ops.kl import next_kl_coef
@@ -27,7 +28,6 @@ from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rollout.builtin.decoder import can_refill
-from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.branch import branch_state, store_statistics
 from rlhf_cli.stages.ppo.critic import calibrate_critic

@@ -14,11 +14,11 @@ from typing import NamedTuple, cast
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.checkpoint import CheckpointPart
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, Progress, request_for
-from rlhf_cli.runtime.checkpoint import CheckpointPart
 from rlhf_cli.training.rl.generation import SampleGenerator, deal_requests, response_limits
 
 IN_FLIGHT = "in_flight"  # its directory in a checkpoint

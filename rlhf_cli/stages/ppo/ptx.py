@@ -7,11 +7,11 @@ from torch import Tensor
 
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
+from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.models import router
 from rlhf_cli.models.layout.documents import takes_joined_rows
 from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.options.schema import DataConfig, PpoConfig, PtxConfig
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.run.data.images import load_text
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.session import Run

@@ -18,13 +18,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import sum_over_batches
 from rlhf_cli.models import router
 from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.schema import PpoConfig
-from rlhf_cli.runtime.distributed import sum_over_batches
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import value_unit
 from rlhf_cli.stages.ppo.losses import CLIP_FRACTION, PolicyLoss, log_ratios, value_loss

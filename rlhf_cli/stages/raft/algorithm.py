@@ -31,13 +31,13 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule, MicroBatch, collate
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import Ranks, from_main
 from rlhf_cli.models import router
 from rlhf_cli.ops.schedule import learning_rate, num_steps
 from rlhf_cli.options.schema import RaftConfig, RlConfig, TrainConfig
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.distributed import Ranks, from_main
-from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.raft.metrics import report_iteration
 from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import barrier, broadcast_object, from_main
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import RaftConfig
@@ -23,7 +24,6 @@ from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.storage import Row
-from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
 from rlhf_cli.stages.raft.selection import OWN, Selection, select, selection_of, to_rows
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs

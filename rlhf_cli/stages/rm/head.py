@@ -16,11 +16,11 @@ from torch import Tensor
 
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import ComparisonRows
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.engine import Engine, full_shape
+from rlhf_cli.distributed.ranks import from_main, gather_objects
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.distributed import from_main, gather_objects
-from rlhf_cli.runtime.engine import Engine, full_shape
 from rlhf_cli.stages.rm.linear import FittedHead, RowLosses, fit_head
 from rlhf_cli.training.supervised.responses import ResponseReader
 

@@ -21,6 +21,8 @@ from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import sequence_limit
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, remote_class
@@ -32,8 +34,6 @@ from rlhf_cli.ops.losses import (
 from rlhf_cli.options.schema import RmConfig
 from rlhf_cli.reward.quality.probes import ProbeResult
 from rlhf_cli.reward.quality.verdict import UNMEASURED
-from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.stages.rm.augment import with_degraded_pairs
 from rlhf_cli.stages.rm.examiner import Examiner, knows_held_out_rows, rows_seen_before
 from rlhf_cli.stages.rm.head import MOST_SEQUENCES, fit_score_head

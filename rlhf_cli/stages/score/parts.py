@@ -15,12 +15,12 @@ from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.read.sources import Source
 from rlhf_cli.data.rows import TRANSCRIPT, ParsedRow
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import ScoreConfig, to_dict
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.score.rows import OUTPUT, SCORE_KEYS, scorable_rows, score_line
 from rlhf_cli.training.run.partial import Progress, source_keys
 from rlhf_cli.training.run.session import Run

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.rows import ParsedRow, RankedRow, RowColumns, original_row
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.options.schema import ScoreConfig
 from rlhf_cli.options.schema.reward import source_names
@@ -30,7 +31,6 @@ from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import applies
-from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.stages.score.judges import ranking_judges
 from rlhf_cli.stages.score.rows import scorable_rows
 from rlhf_cli.training.run.partial import Progress

@@ -18,6 +18,8 @@ from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.compat.corrected_rewards import score_revisions
 from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import broadcast_object, from_main
 from rlhf_cli.options.schema import ScoreConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
@@ -27,8 +29,6 @@ from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, first_texts, try_sour
 from rlhf_cli.reward.function.source import check_functions
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.runtime.distributed import broadcast_object, from_main
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
 from rlhf_cli.stages.score.parts import (
     PART_BATCHES,

@@ -18,6 +18,7 @@ from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.compat.offloading import offload_penalty
 from rlhf_cli.data.token_budget import TokenBudget
+from rlhf_cli.distributed.ranks import TRAINING, TRIAL, Ranks, gather_objects
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.node.host_memory import total_host_bytes
@@ -26,7 +27,6 @@ from rlhf_cli.options.automatic.facts import DEVICE_DTYPE, MEMORY_PLAN
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.options import AUTO
-from rlhf_cli.runtime.distributed import TRAINING, TRIAL, Ranks, gather_objects
 from rlhf_cli.training.plan import cost, disk, fit, overrides
 from rlhf_cli.training.plan.advice import how_to_fit
 from rlhf_cli.training.plan.overrides import (

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from transformers import PretrainedConfig
 
+from rlhf_cli.distributed.frozen import Placement
 from rlhf_cli.models.architecture import hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory.block_sizes import active_parameters
 from rlhf_cli.models.trainable import count_parameters, find_blocks
 from rlhf_cli.options.schema.stages.base import TrainingStageConfig
-from rlhf_cli.runtime.frozen import Placement
 
 # Seconds per parameter.
 TOKEN = 1.5e-14  # a token's forward and backward pass: 0.12 ms for an 8B model

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.checkpoint import HEADROOM_BYTES
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
-from rlhf_cli.runtime.checkpoint import HEADROOM_BYTES
 from rlhf_cli.training.plan.fit import gib
 from rlhf_cli.training.run.saving.schedule import has_fixed_interval
 from rlhf_cli.training.run.session import TrainingConfig

@@ -11,10 +11,10 @@ import torch
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.ranks import GENERATION, SCORING, TRAINING, VLLM, Ranks, broadcast_object, gather_objects
 from rlhf_cli.errors import ConfigError, ModelError, Problem, RunFailed, UnknownStructure
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, SPARE
 from rlhf_cli.options.schema import RlConfig, SupervisedConfig
-from rlhf_cli.runtime.distributed import GENERATION, SCORING, TRAINING, VLLM, Ranks, broadcast_object, gather_objects
 
 PLANNED_GPUS = tuple(size * 2**30 for size in (24, 40, 80))  # what a dry run plans for on a node without a GPU
 # The parts of a plan that assume sequences of full length, which a run may never see.

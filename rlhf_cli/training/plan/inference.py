@@ -9,6 +9,7 @@ import torch
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import load_config, meta_model
@@ -19,7 +20,6 @@ from rlhf_cli.options import schema
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.training.plan import cost, fit
 from rlhf_cli.training.plan.fit import gib

@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 import torch
 
+from rlhf_cli.distributed.device import open_device
 from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.options.schema import PpoConfig, SftConfig
 from rlhf_cli.reporting.metrics import flops_per_token, measured_peak_flops
-from rlhf_cli.runtime.device import open_device
 from rlhf_cli.training.plan.rl.memory import Estimate
 from rlhf_cli.training.plan.supervised import planned_dtype
 from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle

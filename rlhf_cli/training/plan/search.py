@@ -13,11 +13,11 @@ from dataclasses import dataclass, field, replace
 from itertools import product
 from typing import Any, NamedTuple, Protocol
 
+from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING, VLLM
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.options import schema
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.rollout.vllm.memory import MemoryLimit
-from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING, VLLM
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.disk import DiskNeeds
 from rlhf_cli.training.plan.overrides import (

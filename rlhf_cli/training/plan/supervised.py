@@ -19,6 +19,7 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import TokenBudget
+from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING
 from rlhf_cli.models.architecture import context_length, hidden_size
 from rlhf_cli.models.layout.packing import check_packing
 from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
@@ -34,7 +35,6 @@ from rlhf_cli.options.schema import ModelLoadingConfig, SupervisedConfig, TextDa
 from rlhf_cli.options.schema.options import AUTO, Unset
 from rlhf_cli.options.schema.sections import ParallelConfig
 from rlhf_cli.reporting.display import Display
-from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING
 from rlhf_cli.training.plan import cost, fit, overrides
 from rlhf_cli.training.plan.choice import finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.training.plan.disk import DiskNeeds, describe_disk

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import torch
 
+from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.options.schema import LaunchConfig, WritingConfig
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS, VllmNeeds
-from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.training.plan import cost
 
 TOLERANCE = 1.02  # a larger split must be this many times as fast, since the rates assume NVLink

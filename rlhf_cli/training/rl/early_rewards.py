@@ -20,13 +20,13 @@ from functools import partial
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import broadcast_object, gather_objects
 from rlhf_cli.reward.background import BackgroundScorer
 from rlhf_cli.reward.distributed import gather_results, on_main_rank
 from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, pack_groups, scored_response
 from rlhf_cli.reward.where import score_applicable
 from rlhf_cli.rollout import storage
-from rlhf_cli.runtime.distributed import broadcast_object, gather_objects
 from rlhf_cli.training.rl.models import Models
 
 FOLDER = ".judging"

@@ -22,9 +22,9 @@ from rlhf_cli.data.batches import IGNORED, Batch
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.token_budget import cut_by_padding
+from rlhf_cli.distributed.ranks import Ranks, sum_over_batches
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.ops.divergence import prefer_token
-from rlhf_cli.runtime.distributed import Ranks, sum_over_batches
 from rlhf_cli.training.rl.micro_batches import Batching, group_by_prompt, plan_micro_batches
 from rlhf_cli.training.run.model.end_tokens import EndTokens
 

@@ -13,6 +13,7 @@ import numpy as np
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import GENERATION, gather_objects, memory_phase
 from rlhf_cli.environment.agent.starts import StartCheck
 from rlhf_cli.environment.runner import EpisodeRunner, Episodes
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
@@ -22,7 +23,6 @@ from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.generation import Counts, of_all_ranks
 from rlhf_cli.rollout.jobs import Job, Progress, Responses, Workload, request_for
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.runtime.distributed import GENERATION, gather_objects, memory_phase
 from rlhf_cli.training.rl.models import Models
 
 TRIALS = 1 << 61  # the number of the first sample on which the initial policy is measured

@@ -17,6 +17,9 @@ from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.checkpoint import CheckpointPart, saved_state
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.metrics import episode_metrics
@@ -37,9 +40,6 @@ from rlhf_cli.reward.shaping import RunningMoments, Scores
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import Job, JobFailed
-from rlhf_cli.runtime.checkpoint import CheckpointPart, saved_state
-from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.training.plan.fit import check_on_all_ranks
 from rlhf_cli.training.plan.reward_models import expect_lengths
 from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory

@@ -19,6 +19,14 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed import engine as engines
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.checkpoint import CheckpointPart
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.frozen import FrozenModel, load_frozen, with_resolved_dtype
+from rlhf_cli.distributed.ranks import GENERATION, SCORING, memory_phase
+from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
+from rlhf_cli.distributed.zero_state import Ema
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads import reward_head
@@ -39,14 +47,6 @@ from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rollout.engine import BuiltinEngine, EngineName, RolloutEngine
 from rlhf_cli.rollout.vllm.client import LearnerClient
-from rlhf_cli.runtime import engine as engines
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.checkpoint import CheckpointPart
-from rlhf_cli.runtime.distributed import GENERATION, SCORING, memory_phase
-from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
-from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
-from rlhf_cli.runtime.zero_state import Ema
 from rlhf_cli.training.plan.rl.sources import (
     AT_REST,
     CriticSource,

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.compiled.probe import compile_model
 from rlhf_cli.ops.kl import MIN_RESPONSES
 from rlhf_cli.options.schema import RewardMaximizingConfig
-from rlhf_cli.runtime.compiled.probe import compile_model
 from rlhf_cli.training.rl.forward import (
     ResponseBatch,
     gather_tokens,

@@ -21,6 +21,7 @@ from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns, with_columns
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import barrier, broadcast_object, from_main, gather_objects, long_work
 from rlhf_cli.environment.agent.starts import LIMIT_IN_FILE_ORDER, check_in_file_order, start_failure
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
@@ -47,7 +48,6 @@ from rlhf_cli.rollout.storage import (
     sample_of,
 )
 from rlhf_cli.rollout.vllm.client import open_vllm
-from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main, gather_objects, long_work
 from rlhf_cli.training.plan.inference import WritingStageConfig, plan_generation
 from rlhf_cli.training.rl.generation import new_workload
 from rlhf_cli.training.run.data import images

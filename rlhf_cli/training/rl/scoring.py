@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.source import scored_response
-from rlhf_cli.runtime.distributed import out_of_memory
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.training.rl.early_rewards import EarlyRewards
 from rlhf_cli.training.rl.models import Models
 

@@ -1,4 +1,4 @@
-"""Probe the models of a run for shared prompts and the other layouts (runtime/layout_probes.py)."""
+"""Probe the models of a run for shared prompts and the other layouts (distributed/layout_probes.py)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 from torch import nn
 
+from rlhf_cli.distributed.layout_probes import Call, sharing_obstacle
 from rlhf_cli.models import router
 from rlhf_cli.models.layout.documents import documents_min_length, use_documents
 from rlhf_cli.ops.fast_paths import fast_paths
-from rlhf_cli.runtime.layout_probes import Call, sharing_obstacle
 from rlhf_cli.training.rl.micro_batches import Batching
 from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.run.model.attention import prepare_attention

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.distributed.process import RestartRequested
+from rlhf_cli.distributed.ranks import PHASE, TRAINING
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import flatten, public, to_dict
-from rlhf_cli.runtime.distributed import PHASE, TRAINING
-from rlhf_cli.runtime.process import RestartRequested
 from rlhf_cli.store.layout import OUT_OF_MEMORY
 from rlhf_cli.store.manifest import has_result
 

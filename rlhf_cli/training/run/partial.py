@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import KEPT, kept_with, notify
 from rlhf_cli.compat.result_keys import earlier_keys, result_keys
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import to_dict
-from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.store.layout import PARTS, PARTS_VERSION, PARTS_VERSION_FILE
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.input_files import code_digests, named_inputs, recorded_inputs

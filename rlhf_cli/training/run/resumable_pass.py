@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 
 from rlhf_cli.data.prepare.cache import append_columns, load_entry, new_entry
+from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import DataError
-from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.training.run.partial import Progress
 from rlhf_cli.training.run.session import Run
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from rlhf_cli.data.read.sources import with_recorded_commits
+from rlhf_cli.distributed.ranks import Ranks, broadcast_object
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import read_config
-from rlhf_cli.runtime.distributed import Ranks, broadcast_object
 from rlhf_cli.store.artifacts import is_hub_id
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 

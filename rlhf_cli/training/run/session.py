@@ -20,6 +20,11 @@ from rlhf_cli.common.user_code.pinned import pin
 from rlhf_cli.compat.old_alarms import without_old_limits
 from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.data.render.clock import set_template_time
+from rlhf_cli.distributed.checkpoint import seed_everything
+from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
+from rlhf_cli.distributed.process import RankProcess, StopListener, StopRequested, rank_log
+from rlhf_cli.distributed.ranks import Ranks, any_rank, barrier, broadcast_object, from_main, init, out_of_memory
+from rlhf_cli.distributed.sequence_parallel import with_sequence_groups
 from rlhf_cli.models.load import DownloadBar
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.automatic.block import Lines, format_block, printed, shown_values
@@ -35,19 +40,6 @@ from rlhf_cli.reporting.metrics import MetricsLog, read_metrics
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.reporting.plots import plot_run, plot_scores
 from rlhf_cli.reporting.tables import summary_rows
-from rlhf_cli.runtime.checkpoint import seed_everything
-from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
-from rlhf_cli.runtime.distributed import (
-    Ranks,
-    any_rank,
-    barrier,
-    broadcast_object,
-    from_main,
-    init,
-    out_of_memory,
-)
-from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, rank_log
-from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.store.layout import PARTS
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest

@@ -18,15 +18,15 @@ import torch
 from rlhf_cli.common import notices
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.batches import BatchSchedule
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.process import StopRequested
+from rlhf_cli.distributed.ranks import sum_over_ranks
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.ops.schedule import num_steps
 from rlhf_cli.options.schema import TrainConfig
 from rlhf_cli.reporting.metrics import PeakFlops, peak_memory_gb
-from rlhf_cli.runtime.distributed import sum_over_ranks
-from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.training.finite import check_finite
 from rlhf_cli.training.run.movement import Movement
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer

@@ -28,6 +28,9 @@ from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
 from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.cache import append_columns, cache_root, load_entry, new_entry
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.distributed.compiled.probe import compile_model, wants_compiling
+from rlhf_cli.distributed.frozen import load_frozen
+from rlhf_cli.distributed.ranks import REFERENCE, broadcast_object, memory_phase
 from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import text_config
@@ -37,9 +40,6 @@ from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.options.schema import PreferenceConfig
-from rlhf_cli.runtime.compiled.probe import compile_model, wants_compiling
-from rlhf_cli.runtime.distributed import REFERENCE, broadcast_object, memory_phase
-from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.attention import prepare_attention

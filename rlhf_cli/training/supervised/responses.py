@@ -18,13 +18,13 @@ from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch, collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.layout_probes import sharing_obstacle
+from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import TrainConfig
-from rlhf_cli.runtime.distributed import gather_objects
-from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.layout_probes import sharing_obstacle
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.session import Run
 from rlhf_cli.training.supervised.loop import StepData

@@ -18,11 +18,11 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Response
+from rlhf_cli.distributed.engine import Engine, gathered_for_generation, has_room_to_gather
+from rlhf_cli.distributed.ranks import GENERATION, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.options.schema import GenerationConfig, PreferenceConfig
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.runtime.distributed import GENERATION, broadcast_object, gather_objects, memory_phase
-from rlhf_cli.runtime.engine import Engine, gathered_for_generation, has_room_to_gather
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, shown_text
 from rlhf_cli.training.run.data.readable import last_user_message
 from rlhf_cli.training.run.session import Run

@@ -17,7 +17,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stats.means import ratio_of
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.training.run.session import Run
 from rlhf_cli.training.supervised.text import TextReader
 

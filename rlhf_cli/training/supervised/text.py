@@ -12,9 +12,9 @@ from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import MicroBatch, collate
 from rlhf_cli.data.token_budget import TokenBudget, split_text
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import Ranks, gather_objects, sum_over_batches
 from rlhf_cli.options.schema import TrainConfig
-from rlhf_cli.runtime.distributed import Ranks, gather_objects, sum_over_batches
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.run.movement import PROBE_TOKENS, Movement, probe_rows, text_movement
 from rlhf_cli.training.run.session import Run
 from rlhf_cli.training.supervised.loop import Objective, StepData, plan_steps

@@ -15,6 +15,11 @@ from torch import nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.data.token_budget import planned_budget
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.checkpoint import CheckpointPart, Parts
+from rlhf_cli.distributed.compiled.probe import compile_model
+from rlhf_cli.distributed.engine import Engine, gathered_state_dict, make_engine, param_groups
+from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length, plain_model
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
@@ -26,11 +31,6 @@ from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.reporting.closing import describe_metrics
 from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, measured_peak_flops
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.checkpoint import CheckpointPart, Parts
-from rlhf_cli.runtime.compiled.probe import compile_model
-from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
-from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
 from rlhf_cli.store.layout import LAST_MODEL
 from rlhf_cli.training.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
 from rlhf_cli.training.run.advice import few_steps, length_in_epochs

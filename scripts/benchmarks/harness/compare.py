@@ -33,7 +33,7 @@ SHOWN_CHARACTERS = 4000
 POLL_SECONDS = 0.02
 TRL = "trl[peft]==1.21.0"
 TRL_WITH_PPO = "trl[peft]==1.12.0"  # 1.13 removed the PPO trainer
-# The values that `keep_freed_memory` in rlhf_cli/runtime/distributed.py sets for our ranks.
+# The values that `keep_freed_memory` in rlhf_cli/distributed/ranks.py sets for our ranks.
 ALLOCATOR = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(2**31 - 1))
 OLDEST_TUNED_GLIBC = (2, 35)  # older ones reject the first value, and the second alone does harm
 

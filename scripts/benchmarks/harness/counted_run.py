@@ -16,9 +16,9 @@ import torch
 from harness.counted_engines import Tally
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.jobs import request_for
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
 from rlhf_cli.training.rl.evaluation.held_out import HeldOutPrompts
 from rlhf_cli.training.rl.generation import SampleGenerator

@@ -11,6 +11,7 @@ import pytest
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import default_values
+from rlhf_cli.distributed.checkpoint import LOOP_STATE
 from rlhf_cli.options.automatic import table
 from rlhf_cli.options.automatic.block import TUNED_OPTIONS, format_block, printed, shown_values
 from rlhf_cli.options.automatic.facts import REWARD_STD, TRIALS
@@ -20,7 +21,6 @@ from rlhf_cli.options.automatic.rule import Choice, Inputs, Phase, UndeclaredRea
 from rlhf_cli.options.automatic.table import MODES, RULES
 from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from rlhf_cli.options.schema.edits import frozen, option_in, with_options
-from rlhf_cli.runtime.checkpoint import LOOP_STATE
 from rlhf_cli.training.run.automatic import read_history
 from tests.support import ROOT
 from tests.support.automatic import command_for, invented_facts, resolved, rule_id

@@ -8,8 +8,8 @@ from statistics import fmean, pstdev
 import pytest
 
 from rlhf_cli.commands import status
+from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3

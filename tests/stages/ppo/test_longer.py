@@ -8,8 +8,8 @@ import pytest
 from rlhf_cli.cli import main
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.branch import branch_state
 from rlhf_cli.store.manifest import read_manifest

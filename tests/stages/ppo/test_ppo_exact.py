@@ -18,9 +18,9 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2ForSequenceClassification, GPT2LMHeadModel
 
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.heads.reward_head import enable_scores
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.losses import PolicyLoss

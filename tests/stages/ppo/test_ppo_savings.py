@@ -10,11 +10,11 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from rlhf_cli.distributed.frozen import FrozenModel
 from rlhf_cli.models import router
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, reuses_logprobs

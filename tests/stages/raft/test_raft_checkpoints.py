@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from safetensors.torch import load_file
 
-from rlhf_cli.runtime import checkpoint
+from rlhf_cli.distributed import checkpoint
 from rlhf_cli.stages.raft import algorithm
 from rlhf_cli.training.run.saving import checkpointer, kept_weights, schedule
 from tests.support import rl_cases

@@ -9,12 +9,12 @@ import torch
 
 from rlhf_cli.common import notices
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.ranks import Ranks, out_of_memory
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.memory.estimate import TrainingMemory, cache_bytes
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig, ReadModelConfig, WritingConfig
 from rlhf_cli.options.schema.generation import VllmConfig
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, gpu_arguments
-from rlhf_cli.runtime.distributed import Ranks, out_of_memory
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.inference import PolicyPlan
 from rlhf_cli.training.plan.rl.workload import RlWorkload

@@ -10,11 +10,11 @@ from transformers import LlamaConfig
 
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.ranks import TRAINING, TRIAL
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.distributed import TRAINING, TRIAL
 from rlhf_cli.store.layout import OUT_OF_MEMORY
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.choice import choose

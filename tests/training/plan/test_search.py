@@ -15,6 +15,8 @@ from transformers import LlamaConfig
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.token_budget import TokenBudget
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import GENERATION, PHASE, REFERENCE, SCORING, TRAINING, VLLM
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.launch import agent
 from rlhf_cli.models.heads.reward_head import reward_config
@@ -24,8 +26,6 @@ from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.options.schema import SftConfig, to_dict
 from rlhf_cli.options.schema.upgrade import upgraded
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
-from rlhf_cli.runtime.distributed import GENERATION, PHASE, REFERENCE, SCORING, TRAINING, VLLM
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.choice import check, choose
 from rlhf_cli.training.plan.overrides import memory_options, with_micro_batch, with_overrides

@@ -14,6 +14,7 @@ from transformers import LlamaConfig, Qwen3_5TextConfig, Qwen3Config, Qwen3MoeCo
 from rlhf_cli import __version__
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.options import schema
 from rlhf_cli.options.schema.generation import VllmConfig
@@ -21,7 +22,6 @@ from rlhf_cli.rollout import policy_loader
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.rollout.vllm.split import usable_sizes
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan import cost, fit, tensor_parallel
 from rlhf_cli.training.plan.choice import choose

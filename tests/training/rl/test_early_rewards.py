@@ -12,13 +12,13 @@ from unittest import mock
 import pytest
 import torch
 
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.background import BackgroundScorer
 from rlhf_cli.reward.judge.client import MAX_FAILURES_AT_START
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rollout.builtin.slots import Slots
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.raft.store import REWARD_STATS
 from rlhf_cli.training.rl import early_rewards
 from rlhf_cli.training.rl.forward import token_values

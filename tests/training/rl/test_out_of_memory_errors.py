@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 import torch
 
+from rlhf_cli.distributed import ranks as distributed
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.rollout.vllm.client import LearnerClient
 from rlhf_cli.rollout.vllm.process import VllmProcess
-from rlhf_cli.runtime import distributed
 from tests.support import rl_cases
 from tests.support.family_runs import ZERO3
 from tests.support.ppo_models import write_reward_run
@@ -20,8 +20,8 @@ PLACES = {
     "generation": ("rlhf_cli.rollout.builtin.slots.Slots.collect", distributed.GENERATION),
     "reward_model": ("transformers.models.gpt2.modeling_gpt2.GPT2MLP.forward", distributed.SCORING),
     "function": ("rlhf_cli.reward.function.source.await_all", distributed.SCORING),
-    "reference": ("rlhf_cli.runtime.frozen._Shards.gathered", distributed.REFERENCE),
-    "checkpoint": ("rlhf_cli.runtime.checkpoint.rng_state", distributed.SAVING),
+    "reference": ("rlhf_cli.distributed.frozen._Shards.gathered", distributed.REFERENCE),
+    "checkpoint": ("rlhf_cli.distributed.checkpoint.rng_state", distributed.SAVING),
 }
 
 

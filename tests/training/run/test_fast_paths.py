@@ -10,6 +10,10 @@ import torch
 
 from rlhf_cli import cli
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.compiled.probe import wants_compiling
+from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
+from rlhf_cli.distributed.process import ProcessExit, rank_log, write_record
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.launch.launcher import JobStart, job_result
 from rlhf_cli.launch.layout import Layout
@@ -25,10 +29,6 @@ from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm import client
-from rlhf_cli.runtime.compiled.probe import wants_compiling
-from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.process import ProcessExit, rank_log, write_record
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.out_of_memory import read_failures, record_failure

@@ -16,12 +16,12 @@ from transformers import BertConfig
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import DownloadBar, explain_load_error, load_policy
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import LoraConfig, MergeConfig, ModelConfig, ReadModelConfig, to_dict
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.evaluate.stage import open_candidates
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.runs import manifest

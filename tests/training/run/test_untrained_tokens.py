@@ -11,6 +11,7 @@ from torch.testing import assert_close
 from transformers import AutoModelForCausalLM
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.distributed.engine import param_groups
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.lora import add_lora, load_adapter
 from rlhf_cli.models.lora.rows import can_add_rows
@@ -18,7 +19,6 @@ from rlhf_cli.models.policy import open_policy
 from rlhf_cli.models.token_rows import replace_rows
 from rlhf_cli.ops.logprobs import LogitTransform, ReplacedRows, linear_cross_entropy, linear_logprobs
 from rlhf_cli.options.schema import LoraConfig, ReadModelConfig
-from rlhf_cli.runtime.engine import param_groups
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.supervised import dry_run
 from rlhf_cli.training.run.model import untrained_tokens

@@ -23,6 +23,8 @@ from typing import NamedTuple, TypeVar
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
 
+from rlhf_cli.distributed.frozen import Placement
+from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, SCORING, TRAINING
 from rlhf_cli.errors import Problem
 from rlhf_cli.models.architecture import context_length, hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
@@ -34,8 +36,6 @@ from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
-from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, SCORING, TRAINING
-from rlhf_cli.runtime.frozen import Placement
 from rlhf_cli.training.plan import cost, fit
 from rlhf_cli.training.plan.fit import gib
 from rlhf_cli.training.plan.recomputation import LargestPass

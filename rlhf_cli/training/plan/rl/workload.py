@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rlhf_cli.data.token_budget import TokenBudget
+from rlhf_cli.distributed.ranks import GENERATION, SCORING
 from rlhf_cli.models.memory.estimate import training_shell
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.options import AUTO, Unset
-from rlhf_cli.runtime.distributed import GENERATION, SCORING
 from rlhf_cli.training.plan import cost
 from rlhf_cli.training.plan.disk import DiskNeeds
 from rlhf_cli.training.plan.overrides import (

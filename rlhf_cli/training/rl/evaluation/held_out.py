@@ -17,6 +17,7 @@ from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.options.schema import RlConfig
@@ -25,7 +26,6 @@ from rlhf_cli.reporting.analysis.stored import evaluation_files
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
 from rlhf_cli.rollout.jobs import Job, request_for
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.rl import scoring
 from rlhf_cli.training.rl.alarms import KL, LENGTH
 from rlhf_cli.training.rl.evaluation.record import Evaluation, apply_floor, evaluation_of, leads, paired_gain

@@ -12,13 +12,13 @@ from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.prompts.sequence import image_prompts, prompt_lengths
+from rlhf_cli.distributed.layout_probes import Call, decoder_output
+from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.models.vision.features import CACHE_BYTES
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import image_input_error
 from rlhf_cli.options.schema import DataConfig, LoadedModelConfig, RlConfig, SupervisedConfig
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
-from rlhf_cli.runtime.layout_probes import Call, decoder_output
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.training.run.data.inputs import Dataset, TokenizerBundle, load_rows, prepare_rows
 from rlhf_cli.training.run.data.record import Role

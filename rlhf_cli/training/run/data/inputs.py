@@ -31,6 +31,7 @@ from rlhf_cli.data.render.templates import (
     named_template,
     resolve_template,
 )
+from rlhf_cli.distributed.ranks import local_first, long_work
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.load import (
     load_config,
@@ -55,7 +56,6 @@ from rlhf_cli.options.schema import (
 )
 from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
-from rlhf_cli.runtime.distributed import local_first, long_work
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.training.run.data.leakage import eval_rows_seen, record_prompts
 from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank

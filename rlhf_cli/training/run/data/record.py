@@ -23,9 +23,9 @@ from rlhf_cli.compat.old_data import (
     record_from_manifest,
 )
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
+from rlhf_cli.distributed.checkpoint import saved_state
+from rlhf_cli.distributed.ranks import from_main, gather_objects, local_first
 from rlhf_cli.errors import CheckpointError, DataError
-from rlhf_cli.runtime.checkpoint import saved_state
-from rlhf_cli.runtime.distributed import from_main, gather_objects, local_first
 from rlhf_cli.store.layout import has_iterations
 from rlhf_cli.training.run.session import Run
 

@@ -14,15 +14,7 @@ from rlhf_cli.data.prepare.prompts import cached_table
 from rlhf_cli.data.prompts.mapped import MappedFile, ScratchFile
 from rlhf_cli.data.prompts.sequence import LazyPrompts
 from rlhf_cli.data.prompts.table import StoredPrompts
-from rlhf_cli.runtime.distributed import (
-    Ranks,
-    any_rank,
-    barrier,
-    broadcast_object,
-    from_main,
-    gather_objects,
-    long_work,
-)
+from rlhf_cli.distributed.ranks import Ranks, any_rank, barrier, broadcast_object, from_main, gather_objects, long_work
 
 T = TypeVar("T")
 TRANSFER_PREFIX = ".prompts-"  # of the file in the run directory that other nodes copy

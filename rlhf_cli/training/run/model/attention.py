@@ -9,6 +9,13 @@ import torch
 from torch import nn
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.layout_probes import (
+    SPLIT_LENGTH,
+    Call,
+    documents_obstacle,
+    packing_obstacle,
+    require_splitting,
+)
 from rlhf_cli.models import architecture, long_rope
 from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
@@ -17,7 +24,6 @@ from rlhf_cli.models.layout.kernel_checks import FLASH_CAPABILITY, fast_kernels
 from rlhf_cli.models.layout.packing import check_packing, disable_packing
 from rlhf_cli.models.layout.row_layout import enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
-from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, packing_obstacle, require_splitting
 from rlhf_cli.training.run.session import Run
 
 log = logging.getLogger(__name__)

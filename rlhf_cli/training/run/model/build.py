@@ -10,6 +10,7 @@ from torch import nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import context_length, grow_vocab_size
 from rlhf_cli.models.heads import reward_head
@@ -22,7 +23,6 @@ from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.options.schema.data import TokenSourceConfig
-from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.start import Start, find_start, load_base, make_trainable, policy_config
 from rlhf_cli.training.run.model.stored_head import check_start, keep_score_scale

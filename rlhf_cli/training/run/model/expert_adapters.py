@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.engine import full_shape
+from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.errors import message
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.load import resolve_dtype
@@ -20,8 +22,6 @@ from rlhf_cli.models.lora.adapter import ADAPTER_NAME
 from rlhf_cli.models.lora.experts import adapted_experts, use_factors
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.ops.fast_paths import fast_paths
-from rlhf_cli.runtime.distributed import gather_objects
-from rlhf_cli.runtime.engine import full_shape
 from rlhf_cli.training.run.session import Run
 
 NUM_TOKENS = 37  # a prime, so that the experts get unequal and unaligned numbers of tokens

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 
+from rlhf_cli.distributed.engine import sharded_loading
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import lora
 from rlhf_cli.models.architecture import is_trained_vision, vocab_size
@@ -28,7 +29,6 @@ from rlhf_cli.models.lora.rounding import KeptChange, warn_of_lost_change
 from rlhf_cli.models.lora.stored import adapter_settings, adapter_shapes, holds_base_tensors
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
 from rlhf_cli.options.schema import LoadedModelConfig, LoraConfig, RlConfig, SupervisedConfig
-from rlhf_cli.runtime.engine import sharded_loading
 from rlhf_cli.store.artifacts import find_readable
 
 

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import torch
 
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.ranks import TRIAL, memory_phase
 from rlhf_cli.models import architecture, router
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.distributed import TRIAL, memory_phase
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.training.run.session import Run
 
 NUM_PASSES = 2  # ZeRO-2 holds the summed gradients only from a step's second pass on

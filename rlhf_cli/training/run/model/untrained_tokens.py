@@ -19,12 +19,12 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.distributed.engine import gathered
+from rlhf_cli.distributed.ranks import broadcast_object, from_main
 from rlhf_cli.models.architecture import head, plain_model
 from rlhf_cli.models.lora.rows import can_add_rows, declare_rows
 from rlhf_cli.models.token_rows import ROWS, can_replace_rows, replace_rows, replaced_ids
 from rlhf_cli.options.schema import RlConfig, SupervisedConfig
-from rlhf_cli.runtime.distributed import broadcast_object, from_main
-from rlhf_cli.runtime.engine import gathered
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.session import Run

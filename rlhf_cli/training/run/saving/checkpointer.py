@@ -27,11 +27,11 @@ import torch
 
 from rlhf_cli.common import notices
 from rlhf_cli.common.notices import Notice, notify
+from rlhf_cli.distributed import checkpoint
+from rlhf_cli.distributed.checkpoint import WRITE_FAILURES, Parts
+from rlhf_cli.distributed.ranks import any_rank, from_main, gather_objects
 from rlhf_cli.errors import CheckpointError, RlhfError, RunFailed
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, Parts
-from rlhf_cli.runtime.distributed import any_rank, from_main, gather_objects
 from rlhf_cli.training.run.edited_code import apply_code_changes
 from rlhf_cli.training.run.model.writer import MODEL
 from rlhf_cli.training.run.saving.contents import Output, Weights, WeightSource

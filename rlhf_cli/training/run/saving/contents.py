@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.checkpoint import CheckpointPart
-from rlhf_cli.runtime.engine import Engine, full_shape, gathered_state_dict
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.checkpoint import CheckpointPart
+from rlhf_cli.distributed.engine import Engine, full_shape, gathered_state_dict
 
 Weights = dict[str, Tensor]
 Gather = Callable[[], Weights]  # called on all ranks; only rank 0 gets the tensors

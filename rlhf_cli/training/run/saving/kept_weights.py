@@ -15,8 +15,8 @@ from typing import Any
 from safetensors.torch import load_file, save_file
 
 from rlhf_cli.common.files import check_space, directory_aside
-from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.distributed import checkpoint
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.store.layout import CHECKPOINTS, unnamed_checkpoints
 from rlhf_cli.training.run.saving.contents import Gather, Weights, WeightSource
 

@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-from rlhf_cli.runtime import checkpoint
+from rlhf_cli.distributed import checkpoint
 
 
 def leaves_space(run_dir: Path, step: int, keep: int, num_bytes: int, reserved_bytes: int) -> bool:

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from rlhf_cli.distributed import checkpoint
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema.options import UnsetInt
-from rlhf_cli.runtime import checkpoint
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.saving import schedule
 from tests.support.stand_in_run import MODEL_BYTES, StandInRun, steps_in

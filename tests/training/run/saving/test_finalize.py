@@ -12,8 +12,8 @@ from unittest import mock
 import pytest
 import torch
 
+from rlhf_cli.distributed import checkpoint
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.runtime import checkpoint
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.stand_in_run import StandInRun, steps_in
 

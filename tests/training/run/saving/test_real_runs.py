@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rlhf_cli.runtime import checkpoint, engine, zero_state
+from rlhf_cli.distributed import checkpoint, engine, zero_state
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.model import writer
 from rlhf_cli.training.run.saving import kept_weights

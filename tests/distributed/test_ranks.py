@@ -17,10 +17,10 @@ import pytest
 import torch
 from torch.distributed import distributed_c10d
 
+from rlhf_cli.distributed import ranks as distributed
+from rlhf_cli.distributed.process import Terminal, read_failures, report_failure
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import DataError, RunFailed
-from rlhf_cli.runtime import distributed
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.process import Terminal, read_failures, report_failure
 from tests.support.ranks import RankFailed
 
 
@@ -99,8 +99,8 @@ def one_fails(ranks: Ranks) -> None:
 
 @pytest.mark.distributed
 def test_the_ranks_of_these_tests_tell_what_went_wrong(run_on_ranks: Any) -> None:
-    with pytest.raises(RankFailed, match=r"(?s)rank 1: tests.runtime.test_distributed:one_fails: .*KeyError: 'lost'"):
-        run_on_ranks(2, "tests.runtime.test_distributed:one_fails")
+    with pytest.raises(RankFailed, match=r"(?s)rank 1: tests.distributed.test_ranks:one_fails: .*KeyError: 'lost'"):
+        run_on_ranks(2, "tests.distributed.test_ranks:one_fails")
 
 
 def test_failure_reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

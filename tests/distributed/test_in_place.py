@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch import nn
 
+from rlhf_cli.distributed import engine as engines
+from rlhf_cli.distributed import in_place
+from rlhf_cli.distributed.ranks import Ranks
+from rlhf_cli.distributed.zero_state import MASTER, Ema, fragments
 from rlhf_cli.options.schema import DeepspeedConfig
-from rlhf_cli.runtime import engine as engines
-from rlhf_cli.runtime import in_place
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.zero_state import MASTER, Ema, fragments
 from tests.support.dist_cases import make, one_step, optim_config, tiny_llama, weights
 
 pytestmark = pytest.mark.distributed

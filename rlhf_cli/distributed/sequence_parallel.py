@@ -22,10 +22,10 @@ import torch.nn.functional as F
 from deepspeed.runtime.sequence_parallel.ulysses_sp import UlyssesSPAttentionHF
 from torch import Tensor
 
+from rlhf_cli.distributed.engine import prepare_deepspeed
+from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.layout.row_layout import Attend
 from rlhf_cli.models.layout.sequence_shard import ExchangedHeads, exchanged_heads
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import prepare_deepspeed
 
 
 def with_sequence_groups(ranks: Ranks, size: int) -> Ranks:

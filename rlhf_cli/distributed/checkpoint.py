@@ -26,8 +26,8 @@ from safetensors import SafetensorError
 
 from rlhf_cli.common.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
 from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.ranks import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError, RunFailed
-from rlhf_cli.runtime.distributed import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.store.bases import carry_model
 from rlhf_cli.store.layout import CHECKPOINTS, DIGESTS, PARTIAL_PREFIX, unnamed_checkpoints
 from rlhf_cli.store.needed import why_needed

@@ -13,6 +13,10 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from rlhf_cli.distributed import engine as engines
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.frozen import FrozenModel
+from rlhf_cli.distributed.ranks import Ranks, barrier
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import DTYPES, load_policy
@@ -20,10 +24,6 @@ from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import steps_in_place
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig
 from rlhf_cli.reporting.metrics import private_memory_gb
-from rlhf_cli.runtime import engine as engines
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.distributed import Ranks, barrier
-from rlhf_cli.runtime.frozen import FrozenModel
 from tests.support.dist_cases import (
     difference,
     first_moments,

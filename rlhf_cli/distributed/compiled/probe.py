@@ -19,16 +19,16 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.distributed.compiled.forwards import Method, suspendable
+from rlhf_cli.distributed.compiled.head import has_wide_products, head_checks
+from rlhf_cli.distributed.compiled.sites import Check, as_list, find_sites, linear_sites
+from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.node.compilers import missing_build_tools
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.logprobs import HeadKernels
-from rlhf_cli.runtime.compiled.forwards import Method, suspendable
-from rlhf_cli.runtime.compiled.head import has_wide_products, head_checks
-from rlhf_cli.runtime.compiled.sites import Check, as_list, find_sites, linear_sites
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # The compiler tunes a kernel for the size of its first call. A fixed size also gives a resumed run the same kernels.
 PROBE_ROWS = 1021

@@ -19,16 +19,16 @@ import torch
 import torch.distributed as dist
 
 from rlhf_cli.common import notices
+from rlhf_cli.distributed import checkpoint
+from rlhf_cli.distributed.checkpoint import CheckpointPart, rng_state, seed_everything, set_rng_state
+from rlhf_cli.distributed.ranks import Ranks, barrier
+from rlhf_cli.distributed.zero_state import export_state
 from rlhf_cli.errors import CheckpointError, RunFailed
-from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.checkpoint import CheckpointPart, rng_state, seed_everything, set_rng_state
-from rlhf_cli.runtime.distributed import Ranks, barrier
-from rlhf_cli.runtime.zero_state import export_state
 from tests.support.dist_cases import make
 from tests.support.ranks import fork_context
 
 pytestmark = pytest.mark.distributed
-HERE = "tests.runtime.test_checkpoint"
+HERE = "tests.distributed.test_checkpoint"
 
 
 def save_steps(ranks: Ranks, run_dir: str, steps: list[int], keep: int = 3) -> list[str]:

@@ -10,11 +10,12 @@ import torch
 from packaging.requirements import Requirement
 
 from rlhf_cli.commands import chat
+from rlhf_cli.distributed import device
+from rlhf_cli.distributed import ranks as distributed
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch.worker import plan_stage
 from rlhf_cli.options.schema import ChatConfig, MergeLoraConfig, SftConfig
 from rlhf_cli.reward import open_reward
-from rlhf_cli.runtime import device, distributed
 from rlhf_cli.training.plan.predict import measure_device
 from tests.support import ROOT
 from tests.support.notices import record_notices

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models import architecture, long_rope, router
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.recurrent import num_attention_layers
@@ -24,7 +25,6 @@ from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.vision.inputs import has_bidirectional_images, vision_of
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # A prefix's length and the lengths of its suffixes. Attention treats short and long prefixes differently.
 SHARED_GROUPS = ((1, (4, 3)), (4, (2, 3, 2)))

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import torch
 
+from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR, fast_paths
-from rlhf_cli.runtime.distributed import out_of_memory
 
 
 @contextmanager

@@ -16,13 +16,13 @@ from typing import Any, NamedTuple, get_args
 import torch
 from torch import Tensor, nn
 
+from rlhf_cli.distributed.compiled import forwards
+from rlhf_cli.distributed.compiled.forwards import ROPE, Method, Projections
+from rlhf_cli.distributed.tiled_mlp import UNTILED
 from rlhf_cli.models import architecture
 from rlhf_cli.models.internals.of_torch import copy_without_hooks
 from rlhf_cli.models.internals.of_transformers import GATE_METHOD
 from rlhf_cli.ops import fused, onednn
-from rlhf_cli.runtime.compiled import forwards
-from rlhf_cli.runtime.compiled.forwards import ROPE, Method, Projections
-from rlhf_cli.runtime.tiled_mlp import UNTILED
 
 PROJECTIONS = (
     Projections("gate_proj", "up_proj", "down_proj"),

@@ -8,8 +8,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from rlhf_cli.distributed.compiled.sites import Check, Input
 from rlhf_cli.ops.logprobs import PLAIN, HeadKernels, LogitTransform, chunk_rows, linear_cross_entropy, linear_logprobs
-from rlhf_cli.runtime.compiled.sites import Check, Input
 
 WIDTH = 16
 MAX_ROWS = {"cpu": 128, "cuda": 1024}  # of the first chunk, for which the kernels are tuned

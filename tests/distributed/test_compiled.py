@@ -11,17 +11,17 @@ import torch
 from torch._dynamo.utils import counters
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
+from rlhf_cli.distributed.compiled import probe
+from rlhf_cli.distributed.engine import gathered_for_generation
+from rlhf_cli.distributed.frozen import FrozenModel
+from rlhf_cli.distributed.ranks import Ranks
+from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora import add_lora
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler, fused, onednn
 from rlhf_cli.options.schema import LoraConfig
-from rlhf_cli.runtime.compiled import probe
-from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import gathered_for_generation
-from rlhf_cli.runtime.frozen import FrozenModel
-from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from tests.support import simulated_gpu
 from tests.support.dist_cases import make
 from tests.support.families import FAMILIES, family_model

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 import torch.distributed as dist
 
-from rlhf_cli.runtime.distributed import launch_timeout, prefixed_store
+from rlhf_cli.distributed.ranks import launch_timeout, prefixed_store
 
 # The store is visited after this fraction of the time so far, within these limits. A FileStore grows with every write.
 PERIOD_FRACTION = 0.03

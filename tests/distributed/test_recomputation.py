@@ -6,6 +6,7 @@ import pytest
 import torch
 from deepspeed.runtime.zero.partitioned_param_coordinator import PartitionedParameterCoordinator
 
+from rlhf_cli.distributed.engine import make_engine, param_groups
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.row_layout import enable_layouts
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
@@ -13,7 +14,6 @@ from rlhf_cli.models.load import new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.recomputation import PassLimit, PlannedRecomputation, enable_gradient_checkpointing
 from rlhf_cli.options.schema import LoraConfig
-from rlhf_cli.runtime.engine import make_engine, param_groups
 from tests.support.dist_cases import ODD, VOCABULARY, first_moments, optim_config, token_loss_sum, zero_config
 from tests.support.gradient_cases import assert_same_gradients
 from tests.support.tiny_models import small_config

@@ -5,14 +5,14 @@ from unittest import mock
 import pytest
 import torch
 
+from rlhf_cli.distributed import ranks as distributed
+from rlhf_cli.distributed.frozen import FrozenModel, load_frozen
+from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.lora.adapter import add_lora, shared_copy
 from rlhf_cli.node.host_memory import available_host_bytes
 from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.reward.distributed import gather_results
-from rlhf_cli.runtime import distributed
-from rlhf_cli.runtime.frozen import FrozenModel, load_frozen
-from rlhf_cli.runtime.process import StopRequested
 from tests.support.dist_cases import make, one_step, tiny_llama
 from tests.support.families import family_model
 
@@ -116,8 +116,8 @@ def loading_turn(ranks, copies):
         return model
 
     with (
-        mock.patch("rlhf_cli.runtime.frozen.available_host_bytes", return_value=available),
-        mock.patch("rlhf_cli.runtime.frozen.long_work", wraps=distributed.long_work) as work,
+        mock.patch("rlhf_cli.distributed.frozen.available_host_bytes", return_value=available),
+        mock.patch("rlhf_cli.distributed.frozen.long_work", wraps=distributed.long_work) as work,
         load_frozen(load, "shard", ranks).gathered() as module,
     ):
         assert module.weight.sum() == 256

@@ -28,11 +28,11 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.distributed.engine import Engine, full_shape
+from rlhf_cli.distributed.in_place import MOMENTS, adam_state
+from rlhf_cli.distributed.ranks import SAVING, any_rank, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.node.host_memory import total_host_bytes
-from rlhf_cli.runtime.distributed import SAVING, any_rank, gather_objects, memory_phase
-from rlhf_cli.runtime.engine import Engine, full_shape
-from rlhf_cli.runtime.in_place import MOMENTS, adam_state
 
 MASTER = "master"
 AVERAGE = "average"

@@ -3,7 +3,7 @@
 A sharded model is gathered one block at a time, just before that block runs. Gathering is a collective, yet ranks may
 call a model different numbers of times, as when each scores its own responses. So the ranks agree on every gather: each
 names the block that it needs next, the lowest one is gathered, and a rank that has finished keeps taking part until all
-have. It does so when it leaves the model, and before every collective of runtime/distributed.py.
+have. It does so when it leaves the model, and before every collective of distributed/ranks.py.
 """
 
 from __future__ import annotations
@@ -20,13 +20,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from rlhf_cli.errors import ModelError
-from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.models.load import DTYPES, resolve_dtype
-from rlhf_cli.models.trainable import find_blocks
-from rlhf_cli.node.host_memory import available_host_bytes, release_freed_memory
-from rlhf_cli.ops.fast_paths import fast_paths
-from rlhf_cli.runtime.distributed import (
+from rlhf_cli.distributed.engine import gathered, move_buffers
+from rlhf_cli.distributed.ranks import (
     REFERENCE,
     Ranks,
     before_collectives,
@@ -35,7 +30,12 @@ from rlhf_cli.runtime.distributed import (
     memory_phase,
     out_of_memory,
 )
-from rlhf_cli.runtime.engine import gathered, move_buffers
+from rlhf_cli.errors import ModelError
+from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.load import DTYPES, resolve_dtype
+from rlhf_cli.models.trainable import find_blocks
+from rlhf_cli.node.host_memory import available_host_bytes, release_freed_memory
+from rlhf_cli.ops.fast_paths import fast_paths
 
 # Where the weights are between uses.
 #   keep      unsharded on every device, or wherever the engine that owns them has them
@@ -80,7 +80,7 @@ class FrozenModel:
     def gathered(self) -> Iterator[Any]:
         """Yield the module, ready to be called without gradients. All ranks enter and leave together.
 
-        Inside, each rank may call it any number of times. It may use the collectives of runtime/distributed.py, but no
+        Inside, each rank may call it any number of times. It may use the collectives of distributed/ranks.py, but no
         engine. An exception leaves without a collective, so it must end the job unless all ranks agreed on it inside.
         """
         if self._in_use or not self._gathers:

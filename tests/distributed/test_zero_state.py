@@ -14,17 +14,17 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
+from rlhf_cli.distributed import checkpoint, zero_state
+from rlhf_cli.distributed import engine as engines
+from rlhf_cli.distributed.checkpoint import CheckpointPart
+from rlhf_cli.distributed.engine import offloaded
+from rlhf_cli.distributed.ranks import Ranks, barrier, broadcast_object
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.runtime import checkpoint, zero_state
-from rlhf_cli.runtime import engine as engines
-from rlhf_cli.runtime.checkpoint import CheckpointPart
-from rlhf_cli.runtime.distributed import Ranks, barrier, broadcast_object
-from rlhf_cli.runtime.engine import offloaded
 from rlhf_cli.training.run.saving.contents import engine_part
 from tests.support.dist_cases import difference, first_moments, freeze, make, one_step, tiny_llama, train_plain, weights
 
 pytestmark = pytest.mark.distributed
-HERE = "tests.runtime.test_zero_state"
+HERE = "tests.distributed.test_zero_state"
 
 
 def draw() -> list[float]:

@@ -8,6 +8,8 @@ from transformers import AttentionInterface
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.distributed.layout_probes import require_splitting
+from rlhf_cli.distributed.sequence_parallel import with_sequence_groups
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.models import router
@@ -15,8 +17,6 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.sequence_shard import exchanged_heads
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runtime.layout_probes import require_splitting
-from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from tests.support import ROOT
 from tests.support.families import FAMILIES, automatic_model, family_model
 from tests.support.family_runs import ZERO3, FamilyRuns
@@ -120,7 +120,7 @@ def with_head_counts(ranks):
 
 @pytest.mark.parametrize("size", [2, 4])
 def test_heads_that_the_ranks_do_not_divide(run_on_ranks, size):
-    run_on_ranks(size, "tests.runtime.test_sequence_parallel:with_head_counts")
+    run_on_ranks(size, "tests.distributed.test_sequence_parallel:with_head_counts")
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,14 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
+from rlhf_cli.distributed import engine as engines
+from rlhf_cli.distributed import zero_state
+from rlhf_cli.distributed.ranks import barrier
 from rlhf_cli.launch import agent
 from rlhf_cli.models.load import DTYPES
 from rlhf_cli.models.memory import pinned
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.options.schema import LoraConfig, ModelConfig
-from rlhf_cli.runtime import engine as engines
-from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.distributed import barrier
 from tests.support.dist_cases import make, one_step, tiny_llama, zero_config
 
 

@@ -17,10 +17,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from rlhf_cli.distributed.device import open_device
+from rlhf_cli.distributed.process import STORE_VARIABLE
 from rlhf_cli.errors import RunFailed, message
 from rlhf_cli.models.memory.errors import is_memory_error
-from rlhf_cli.runtime.device import open_device
-from rlhf_cli.runtime.process import STORE_VARIABLE
 
 if TYPE_CHECKING:
     from rlhf_cli.models.layout.sequence_shard import SequenceGroup

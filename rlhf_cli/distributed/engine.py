@@ -1,7 +1,7 @@
 """Models under training with DeepSpeed ZeRO.
 
 Only files in this directory know DeepSpeed. When an upgrade breaks what they assume about its private parts,
-tests/runtime/test_engine.py and tests/runtime/test_zero_state.py fail.
+tests/distributed/test_engine.py and tests/distributed/test_zero_state.py fail.
 """
 
 from __future__ import annotations
@@ -25,6 +25,12 @@ from deepspeed.runtime.zero.partition_parameters import ZeroParamStatus
 from pydantic import ValidationError
 from torch import nn
 
+from rlhf_cli.distributed import in_place
+from rlhf_cli.distributed.compiled.forwards import plain_kernels
+from rlhf_cli.distributed.gradient_buffers import GradientBuffers
+from rlhf_cli.distributed.ranks import SAVING, Ranks, any_rank, memory_phase
+from rlhf_cli.distributed.recomputation import Recomputation
+from rlhf_cli.distributed.tiled_mlp import gather_once_for_all_tiles
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.models.architecture import hidden_size, tower_parameters
 from rlhf_cli.models.expert_weights import ExpertWeights
@@ -38,12 +44,6 @@ from rlhf_cli.node.host_memory import release_freed_memory
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import DeepspeedConfig, OptimConfig
 from rlhf_cli.options.schema.options import AUTO
-from rlhf_cli.runtime import in_place
-from rlhf_cli.runtime.compiled.forwards import plain_kernels
-from rlhf_cli.runtime.distributed import SAVING, Ranks, any_rank, memory_phase
-from rlhf_cli.runtime.gradient_buffers import GradientBuffers
-from rlhf_cli.runtime.recomputation import Recomputation
-from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
 
 # Trained parameters from which returning freed memory at each optimizer step costs little time beside the step itself.
 LARGE_ON_CPU = 64_000_000

@@ -16,11 +16,11 @@ from typing import Any
 from deepspeed.runtime.zero.offload_config import OffloadDeviceEnum
 from deepspeed.runtime.zero.partitioned_param_coordinator import PartitionedParameterCoordinator
 
+from rlhf_cli.distributed.ranks import max_over_ranks
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.layout.row_layout import LAYOUT
 from rlhf_cli.models.recomputation import PlannedRecomputation, num_recomputed_blocks, recompute_first_blocks
 from rlhf_cli.models.trainable import find_blocks
-from rlhf_cli.runtime.distributed import max_over_ranks
 
 
 class Recomputation:

@@ -8,6 +8,7 @@ import torch
 from deepspeed.runtime.sequence_parallel.ulysses_sp import TiledMLP
 from deepspeed.runtime.zero.partitioned_param_coordinator import PartitionedParameterCoordinator
 
+from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.dense_mlps import NUM_TILES, dense_mlps
@@ -15,7 +16,6 @@ from rlhf_cli.models.lora import add_lora
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import apply_trainable
 from rlhf_cli.options.schema import LoraConfig, TrainableConfig
-from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from tests.support.dist_cases import difference, make, rows, token_loss_sum
 from tests.support.families import FAMILIES, family_model
 from tests.support.gradient_cases import assert_same_gradients, engine_gradients, own_rows, plain_gradients
