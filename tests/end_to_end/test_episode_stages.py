@@ -20,7 +20,7 @@ from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.storage import sample_of
-from rlhf_cli.stages import annotate
+from rlhf_cli.stages.annotate import stage as annotate
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.store.manifest import read_manifest, update_manifest

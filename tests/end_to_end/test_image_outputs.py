@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from rlhf_cli.annotate.study import Item
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.kept_images import keep_image, with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
@@ -25,6 +24,7 @@ from rlhf_cli.report.page import render
 from rlhf_cli.report.responses import compare_responses
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.reward import open_reward
+from rlhf_cli.stages.annotate.study import Item
 from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.stages.score.rows import survey_rows
 from tests.support.http_server import Server, completion, sent_reds
@@ -130,8 +130,8 @@ def test_only_files_that_are_named_by_their_digest_are_copied(tmp_path):
 
 def test_a_study_groups_by_image_and_serves_only_its_own_copies(tmp_path):
     pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
-    from rlhf_cli.annotate.results import write_results
-    from rlhf_cli.stages.annotate import read_items
+    from rlhf_cli.stages.annotate.results import write_results
+    from rlhf_cli.stages.annotate.stage import read_items
     from tests.support.studies import ask, judge_all, make_study, served
 
     a, b, unused = (write_image(tmp_path, seed) for seed in (0, 3, 6))
@@ -163,7 +163,7 @@ def test_a_study_shows_a_prompt_whose_images_were_ignored():
 
 def test_comparisons_do_not_bring_ignored_images_back(tmp_path):
     pytest.importorskip("krippendorff", reason="pip install 'rlhf-cli[annotate]'")
-    from rlhf_cli.annotate.results import with_prompt
+    from rlhf_cli.stages.annotate.results import with_prompt
 
     path = write_image(tmp_path, 0).path
     asked = {"role": "user", "content": "What?", "images": [path], "ignored_images": "mine"}

@@ -9,7 +9,8 @@ import torch
 from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward import open_reward
-from rlhf_cli.stages import export, merge_lora
+from rlhf_cli.stages import merge_lora
+from rlhf_cli.stages.export import stage as export
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import run_words
 from tests.support.stage_cases import compose, write_rows

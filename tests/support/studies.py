@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from rlhf_cli.annotate.server import serve
-from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study
 from rlhf_cli.options.schema import AnnotationConfig
+from rlhf_cli.stages.annotate.server import serve
+from rlhf_cli.stages.annotate.study import ITEMS, Item, ShownResponse, Study
 from tests.support.stage_cases import write_rows
 
 

@@ -15,8 +15,6 @@ import pytest
 
 pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
-from rlhf_cli.annotate.results import write_results
-from rlhf_cli.annotate.study import Item, Showing, ShownResponse, Study, plan
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
@@ -25,8 +23,10 @@ from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.report.page import write_report
 from rlhf_cli.reporting.tables import opinion
-from rlhf_cli.stages import annotate
-from rlhf_cli.stages.annotate import read_items
+from rlhf_cli.stages.annotate import stage as annotate
+from rlhf_cli.stages.annotate.results import write_results
+from rlhf_cli.stages.annotate.stage import read_items
+from rlhf_cli.stages.annotate.study import Item, Showing, ShownResponse, Study, plan
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import write_rows

@@ -23,7 +23,7 @@ from selenium.webdriver.common.actions.action_builder import ActionBuilder
 from selenium.webdriver.common.actions.pointer_input import PointerInput
 from selenium.webdriver.common.keys import Keys
 
-from rlhf_cli.annotate.study import Showing, Study
+from rlhf_cli.stages.annotate.study import Showing, Study
 from tests.support.chromium import chromium
 from tests.support.studies import item, make_study, served
 

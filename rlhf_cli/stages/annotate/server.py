@@ -19,10 +19,10 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
-from rlhf_cli.annotate.study import Line, Showing, Study
 from rlhf_cli.data.shown_images import upright_file
 from rlhf_cli.errors import DataError, RunFailed, visible
 from rlhf_cli.reporting.serving import HEADERS, LOOPBACK_NAMES, Rejected, admit, read_keys
+from rlhf_cli.stages.annotate.study import Line, Showing, Study
 
 PAGE = Path(__file__).with_name("page.html")
 LONGEST = 200_000  # bytes of a judgement, which may hold a response that the rater has written

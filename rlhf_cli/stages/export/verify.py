@@ -17,11 +17,11 @@ from torch import Tensor
 
 from rlhf_cli.data.render.clock import set_template_time
 from rlhf_cli.data.render.tokenize import encode_pieces
-from rlhf_cli.export.probes import CONVERSATIONS
-from rlhf_cli.export.server import Server, serve
-from rlhf_cli.export.source import Source, load_reference
-from rlhf_cli.export.tokenizer_files import difference
 from rlhf_cli.models.architecture import context_length
+from rlhf_cli.stages.export.probes import CONVERSATIONS
+from rlhf_cli.stages.export.server import Server, serve
+from rlhf_cli.stages.export.source import Source, load_reference
+from rlhf_cli.stages.export.tokenizer_files import difference
 
 # Mean KL divergence in nats per token. scripts/benchmarks/README.md has measurements of correct and of broken files.
 MAX_KL = {"f32": 1e-4, "f16": 1e-3, "bf16": 5e-3, "q8_0": 0.03, "q4_k_m": 0.3}

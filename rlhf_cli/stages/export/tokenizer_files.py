@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.data.render.renderer import renderer_for
-from rlhf_cli.export.probes import CONVERSATIONS
-from rlhf_cli.export.source import Source
 from rlhf_cli.models.save.base import PROCESSOR_FILES, PROCESSOR_TEMPLATE, TOKENIZER_CONFIG, edited, find_files
 from rlhf_cli.models.save.chat_template import DEFAULT, replace_templates
 from rlhf_cli.models.tokenizer import load_tokenizer
+from rlhf_cli.stages.export.probes import CONVERSATIONS
+from rlhf_cli.stages.export.source import Source
 
 
 def prepare_for_transformers(source: Source, folder: Path) -> list[str]:

@@ -16,20 +16,6 @@ from rlhf_cli.common.files import digest_file, digest_tree, directory_aside, wri
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.distributed.process import RankProcess
 from rlhf_cli.errors import ModelError, RunFailed
-from rlhf_cli.export import hub
-from rlhf_cli.export.card import write_gguf_card
-from rlhf_cli.export.gguf import (
-    check_requirements,
-    file_name,
-    gguf_warnings,
-    will_be_checked,
-    write_gguf,
-    write_modelfile,
-)
-from rlhf_cli.export.modelfile import OllamaChat, derive_chat
-from rlhf_cli.export.projector import projector_name, write_projector
-from rlhf_cli.export.source import Source, open_source, write_full_model
-from rlhf_cli.export.tokenizer_files import prepare_for_transformers
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora.merge import warn_of_idle_adapter
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED, warn_of_lost_change
@@ -37,6 +23,20 @@ from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportConfig, ExportTargetConfig, to_dict
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card
+from rlhf_cli.stages.export import hub
+from rlhf_cli.stages.export.card import write_gguf_card
+from rlhf_cli.stages.export.gguf import (
+    check_requirements,
+    file_name,
+    gguf_warnings,
+    will_be_checked,
+    write_gguf,
+    write_modelfile,
+)
+from rlhf_cli.stages.export.modelfile import OllamaChat, derive_chat
+from rlhf_cli.stages.export.projector import projector_name, write_projector
+from rlhf_cli.stages.export.source import Source, open_source, write_full_model
+from rlhf_cli.stages.export.tokenizer_files import prepare_for_transformers
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest

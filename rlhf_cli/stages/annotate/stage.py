@@ -15,9 +15,6 @@ from itertools import chain, combinations, pairwise, zip_longest
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.annotate.results import ANNOTATION, write_results
-from rlhf_cli.annotate.server import serve
-from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study, plan
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.wrapping import print_wrapped
@@ -44,6 +41,9 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import AnnotateConfig, AnnotationConfig, SourceConfig, to_dict
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import opinion, short_names
+from rlhf_cli.stages.annotate.results import ANNOTATION, write_results
+from rlhf_cli.stages.annotate.server import serve
+from rlhf_cli.stages.annotate.study import ITEMS, Item, ShownResponse, Study, plan
 from rlhf_cli.store.layout import COMPARISONS, JUDGEMENTS
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import read_manifest, update_manifest

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import krippendorff
 import numpy as np
 
-from rlhf_cli.annotate.study import VERSION, Item, Line, Showing, Study
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.ops.ranking import correlation, pairwise_accuracy, win_rate
+from rlhf_cli.stages.annotate.study import VERSION, Item, Line, Showing, Study
 from rlhf_cli.store.layout import COMPARISONS
 
 REWRITTEN, ANNOTATION = "rewritten.jsonl", "annotation.json"

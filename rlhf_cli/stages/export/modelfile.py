@@ -15,8 +15,8 @@ from rlhf_cli.data.render.clock import printed_times
 from rlhf_cli.data.render.renderer import THOUGHT, Renderer, TemplateRefusal
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError
-from rlhf_cli.export.probes import CONVERSATIONS
-from rlhf_cli.export.source import Source
+from rlhf_cli.stages.export.probes import CONVERSATIONS
+from rlhf_cli.stages.export.source import Source
 
 START = "start"
 END = "end"

@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from rlhf_cli.common.files import CARD, CARD_MARK, write_text
-from rlhf_cli.export.verify import Check
+from rlhf_cli.stages.export.verify import Check
 
 HEADER = re.compile(r"\A---\n(.*?)^---\n", re.DOTALL | re.MULTILINE)
 USAGE = re.compile(r"^## Usage\n.*?(?=^## |\Z)", re.DOTALL | re.MULTILINE)

@@ -18,7 +18,6 @@ from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import Encoder, encode_prompt, make_encoder, response_end
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.export.probes import CONVERSATIONS
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import is_dequantizable, load_config, load_policy
@@ -30,6 +29,7 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ExportConfig, MergeConfig, ReadModelConfig
 from rlhf_cli.reporting.display import Display
+from rlhf_cli.stages.export.probes import CONVERSATIONS
 from rlhf_cli.store.artifacts import Artifact, at_key, find_readable
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.training.merge import MergeInputs, find_inputs, in_fp32, load_base_with_adapter, write_merged_model

@@ -21,17 +21,24 @@ from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.render.tokenize import encode_pieces, encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import RlhfError, RunFailed
-from rlhf_cli.export.gguf_header import set_scalars
-from rlhf_cli.export.llama_cpp import run_converter
-from rlhf_cli.export.probes import IMAGE_QUESTION, IMAGE_RESPONSE, draw_image
-from rlhf_cli.export.server import MEDIA_MARKER, Server, serve
-from rlhf_cli.export.source import Source, load_reference
-from rlhf_cli.export.verify import MAX_KL, SERVER_CONTEXT_LENGTH, Verification, compare_position, next_tokens, summarize
 from rlhf_cli.models.vision.inputs import TOKEN_TYPES
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportTargetConfig
 from rlhf_cli.reporting.display import Display
+from rlhf_cli.stages.export.gguf_header import set_scalars
+from rlhf_cli.stages.export.llama_cpp import run_converter
+from rlhf_cli.stages.export.probes import IMAGE_QUESTION, IMAGE_RESPONSE, draw_image
+from rlhf_cli.stages.export.server import MEDIA_MARKER, Server, serve
+from rlhf_cli.stages.export.source import Source, load_reference
+from rlhf_cli.stages.export.verify import (
+    MAX_KL,
+    SERVER_CONTEXT_LENGTH,
+    Verification,
+    compare_position,
+    next_tokens,
+    summarize,
+)
 
 # The families for which `_image_input` has llama.cpp's rules (tools/mtmd in build 9222).
 ANY_SIZE = ("glm4v", "mistral3", "qwen2_5_vl", "qwen2_vl", "qwen3_5", "qwen3_5_moe", "qwen3_vl", "qwen3_vl_moe")

@@ -8,9 +8,9 @@ import re
 import pytest
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.export.modelfile import derive_chat, modelfile_text
-from rlhf_cli.export.source import open_source
 from rlhf_cli.options.schema import ExportConfig, ExportedModelConfig
+from rlhf_cli.stages.export.modelfile import derive_chat, modelfile_text
+from rlhf_cli.stages.export.source import open_source
 from tests.support.export_cases import DEFAULT_SYSTEM, TURNS, write_policy
 
 LITERAL = r'("(?:[^"\\]|\\.)*")'

@@ -19,14 +19,14 @@ from rlhf_cli import api, cli
 from rlhf_cli.common.files import CARD_MARK, digest_tree
 from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
-from rlhf_cli.export.gguf_header import set_scalars
-from rlhf_cli.export.source import open_source
-from rlhf_cli.export.verify import bucketed_kl
 from rlhf_cli.launch.job import request_problems
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import ExportConfig, ExportedModelConfig, ExportTargetConfig, from_file
 from rlhf_cli.reporting.model_card import write_model_card
-from rlhf_cli.stages import export
+from rlhf_cli.stages.export import stage as export
+from rlhf_cli.stages.export.gguf_header import set_scalars
+from rlhf_cli.stages.export.source import open_source
+from rlhf_cli.stages.export.verify import bucketed_kl
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest
@@ -50,7 +50,7 @@ def trained(tmp_path_factory):
 @pytest.fixture
 def llama(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))  # hides an installed llama.cpp
-    monkeypatch.setattr("rlhf_cli.export.verify.NUM_POSITIONS", 2)
+    monkeypatch.setattr("rlhf_cli.stages.export.verify.NUM_POSITIONS", 2)
     stand_in = LlamaCpp(tmp_path / "llama.cpp")
     with json_server(stand_in.respond) as port:
         stand_in.install(port)
@@ -461,7 +461,7 @@ def test_an_existing_repository_must_be_private_and_free_of_other_weights(tmp_pa
 
 
 def test_a_missing_token_is_reported_before_the_conversion(tmp_path, trained, llama, hub, monkeypatch):
-    monkeypatch.setattr("rlhf_cli.export.hub.get_token", lambda: None)
+    monkeypatch.setattr("rlhf_cli.stages.export.hub.get_token", lambda: None)
     with pytest.raises(ConfigError, match=r"export\.push_to_hub"):
         run(tmp_path / "out", trained, llama, push_to_hub="tuned")
     assert not llama.commands
@@ -471,7 +471,7 @@ def test_a_missing_token_is_reported_before_the_conversion(tmp_path, trained, ll
 def test_a_missing_requirement_is_named_before_the_merge(tmp_path, trained, llama, monkeypatch, is_adapter):
     (llama.folder / "vocabulary.py").write_text("def read():\n    import absent_pieces\n")
     (llama.folder / "convert_hf_to_gguf.py").write_text("import vocabulary\nvocabulary.read()\n")
-    monkeypatch.setattr("rlhf_cli.export.source.write_merged_model", lambda *_: pytest.fail("merged"))
+    monkeypatch.setattr("rlhf_cli.stages.export.source.write_merged_model", lambda *_: pytest.fail("merged"))
     source = write_adapter(tmp_path / "adapter", trained) if is_adapter else trained
     with pytest.raises(ConfigError, match=r"export\.python.*absent_pieces") as raised:
         run(tmp_path / "out", source, llama)

@@ -1,5 +1,0 @@
-"""People judge responses in the browser.
-
-stages/annotate.py makes items of rows, study.py keeps what people say of them, server.py and page.html show the one and
-take the other, and results.py makes rows for rm and dpo of it.
-"""

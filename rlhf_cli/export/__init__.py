@@ -1,1 +1,0 @@
-"""Prepare a trained model for use elsewhere."""

@@ -1,0 +1,5 @@
+"""Prepare a trained model for use elsewhere."""
+
+from rlhf_cli.stages.export.stage import dry_run, run
+
+__all__ = ["dry_run", "run"]
