@@ -7,7 +7,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
-from rlhf_cli.download import command  # noqa: E402
+from rlhf_cli.commands.download import command  # noqa: E402
 
 
 def main(words: list[str]) -> int:

@@ -43,14 +43,14 @@ HELP_FLAGS = {"--help", "-h"}
 HELP_ALL_FLAGS = {"--help-all", "--help_all"}
 # Modules with a `main(words) -> exit code` that parses its own arguments, including --help.
 TOOLS = {
-    "browse": "rlhf_cli.browse.command",
+    "browse": "rlhf_cli.commands.browse.command",
     "status": "rlhf_cli.commands.status",
     "clean": "rlhf_cli.commands.clean",
     "quickstart": "rlhf_cli.commands.quickstart",
     "init": "rlhf_cli.commands.init",
-    "download": "rlhf_cli.download.command",
+    "download": "rlhf_cli.commands.download.command",
     "install-vllm": "rlhf_cli.commands.install_vllm",
-    "check-gpu": "rlhf_cli.gpu_check",
+    "check-gpu": "rlhf_cli.commands.gpu_check",
 }
 
 
@@ -158,7 +158,7 @@ def _tool(command: str, words: list[str]) -> int:
 
 
 def _chain(words: list[str]) -> int:
-    from rlhf_cli.chain import command
+    from rlhf_cli.commands.chain import command
 
     if any(word.partition("=")[0] in HELP_FLAGS | HELP_ALL_FLAGS for word in words):
         print_help(command.HELP)
@@ -203,7 +203,8 @@ def _run_or_preview(stage: str, flags: set[str], overrides: list[str], chain: Se
         require_linux()
     elif "--multirun" not in flags:
         return preview(stage, overrides)
-    from rlhf_cli.launch import job, sweep
+    from rlhf_cli.commands.sweep import command as sweep
+    from rlhf_cli.launch import job
 
     if preview is None and "--dry-run" in flags:
         preview = job.dry_run
@@ -259,7 +260,7 @@ def _report(words: list[str]) -> int:
             raise ConfigError(Problem(key, f"is given {len(values)} times; {USAGE['report']}"))
     if figures == [""]:
         raise ConfigError(Problem("figures", f"needs a directory; {USAGE['report']}"))
-    from rlhf_cli.report.page import write_report
+    from rlhf_cli.commands.report.page import write_report
 
     out = Path(*outs or ["report.html"]).expanduser()
     folder = Path(figures[0]).expanduser() if figures else None

@@ -23,10 +23,10 @@ from pathlib import Path
 from statistics import fmean, stdev
 
 from rlhf_cli.commands.quickstart import evaluation_overrides
+from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.common.bundled import quickstart_dir
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.report.runs import read_run
 from rlhf_cli.reporting.plots import KL
 
 # Heading: (metric of `rlhf evaluate`, decimals, whether its standard error is shown).

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.api.inputs import with_files
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
@@ -15,7 +16,6 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import call_own_handlers
 from rlhf_cli.node.system import require_linux
 from rlhf_cli.options import schema
-from rlhf_cli.report.page import write_report
 from rlhf_cli.store.manifest import read_manifest
 
 

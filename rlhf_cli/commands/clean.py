@@ -7,10 +7,10 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
+from rlhf_cli.commands.report.runs import find_runs
 from rlhf_cli.commands.status import format_size
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, DataError, RlhfError, message
-from rlhf_cli.report.runs import find_runs
 from rlhf_cli.store.cleaning import Cleaner, Verdict
 from rlhf_cli.store.layout import CHECKPOINTS, REPLACED
 from rlhf_cli.store.needed import shown

@@ -6,6 +6,7 @@ import os
 import shlex
 from pathlib import Path
 
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.common.bundled import QUICKSTART_DATA, quickstart_dir
 from rlhf_cli.common.files import write_text
 from rlhf_cli.common.wrapping import print_help
@@ -13,7 +14,6 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message, require_local
 from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import reported_signal
-from rlhf_cli.report.page import write_report
 from rlhf_cli.reporting.next_commands import without_next_commands
 
 DEFAULT_RUNS = "runs/quickstart"

@@ -13,13 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from rlhf_cli.commands.report.chain import ChainBox, make_chain
+from rlhf_cli.commands.report.outdated import Outdated
+from rlhf_cli.commands.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.common.notices import WARNING, Notice, affecting_result, notify, stored_notices
 from rlhf_cli.common.wrapping import aligned, print_help, print_wrapped, terminal_width, text_width
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
 from rlhf_cli.options.schema.stages.info import REWARD
-from rlhf_cli.report.chain import ChainBox, make_chain
-from rlhf_cli.report.outdated import Outdated
-from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.store.layout import REPLACED
 from rlhf_cli.store.live import LiveState
 

@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
+from rlhf_cli.commands.report.runs import read_runs
 from rlhf_cli.common.files import digest_file
 from rlhf_cli.compat.corrected_rewards import corrections_of_0_8, forget_corrected_scores, has_corrected_model
 from rlhf_cli.data.parse.transcripts import as_prompt, parse_transcript
 from rlhf_cli.data.rows import Message
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
-from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format

@@ -16,8 +16,8 @@ import yaml
 from safetensors.torch import load_file
 
 from rlhf_cli import __version__, api, cli
-from rlhf_cli.browse.index import Index
-from rlhf_cli.browse.page import Pages
+from rlhf_cli.commands.browse.index import Index
+from rlhf_cli.commands.browse.page import Pages
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources

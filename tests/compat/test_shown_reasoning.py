@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli import __version__
+from rlhf_cli.commands.report.conditions import reward_sources
+from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import _announce, plan_for
-from rlhf_cli.report.conditions import reward_sources
-from rlhf_cli.report.runs import read_run
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.store.runs.stored_run import StoredRun

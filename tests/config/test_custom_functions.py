@@ -3,12 +3,12 @@
 import pytest
 
 from rlhf_cli.commands.help import completions
+from rlhf_cli.commands.report.page import render
+from rlhf_cli.commands.report.runs import read_runs
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import CheckpointError, ConfigError
-from rlhf_cli.report.page import render
-from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.reporting.plots import make_charts
 from rlhf_cli.store.runs import manifest

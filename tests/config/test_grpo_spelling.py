@@ -4,12 +4,12 @@ import pytest
 import yaml
 
 from rlhf_cli import api
+from rlhf_cli.commands.sweep.command import run_sweep
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.launch.sweep import run_sweep
 from rlhf_cli.store.runs.directory import freeze
 
 INPUTS = ["model.path=org/name", "reward.sources=[{type: math}]"]

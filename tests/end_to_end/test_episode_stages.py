@@ -12,13 +12,13 @@ import torch
 
 from rlhf_cli import cli
 from rlhf_cli.commands import chat
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import DialogueRow, Message, split_episode
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
-from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.storage import sample_of
 from rlhf_cli.stages.annotate import stage as annotate
 from rlhf_cli.stages.ppo import dry_run

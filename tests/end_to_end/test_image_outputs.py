@@ -13,16 +13,16 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from rlhf_cli.commands.report import images as report_images
+from rlhf_cli.commands.report.page import render
+from rlhf_cli.commands.report.responses import compare_responses
+from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.kept_images import keep_image, with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import Message, PlacedImage, prompt_value
 from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
-from rlhf_cli.report import images as report_images
-from rlhf_cli.report.page import render
-from rlhf_cli.report.responses import compare_responses
-from rlhf_cli.report.runs import read_run
 from rlhf_cli.reward import open_reward
 from rlhf_cli.stages.annotate.study import Item
 from rlhf_cli.stages.raft.store import ResponseStore

@@ -13,6 +13,9 @@ import pytest
 import torch
 
 from rlhf_cli import cli
+from rlhf_cli.commands.report.chain import make_chain
+from rlhf_cli.commands.report.outdated import Outdated
+from rlhf_cli.commands.report.runs import read_runs
 from rlhf_cli.common.files import digest_tree, write_json, write_rows
 from rlhf_cli.common.notices import was_raised
 from rlhf_cli.config.compose import compose_stage
@@ -21,9 +24,6 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import ReadModelConfig
-from rlhf_cli.report.chain import make_chain
-from rlhf_cli.report.outdated import Outdated
-from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reward import open_reward
 from rlhf_cli.store.artifacts import find, find_readable
 from rlhf_cli.store.manifest import read_manifest

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from rlhf_cli.commands.report.runs import read_runs
+from rlhf_cli.commands.report.settings import differences
 from rlhf_cli.errors import EXTRAS, install_hint
-from rlhf_cli.report.runs import read_runs
-from rlhf_cli.report.settings import differences
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 

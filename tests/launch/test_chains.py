@@ -18,8 +18,9 @@ from unittest import mock
 import pytest
 
 from rlhf_cli import api, cli
-from rlhf_cli.chain.check import check_chain
 from rlhf_cli.commands import status
+from rlhf_cli.commands.chain.check import check_chain
+from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.common import files
 from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.common.messages import tell
@@ -29,7 +30,6 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import to_dict
 from rlhf_cli.options.schema.options import filled
-from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest

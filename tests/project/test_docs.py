@@ -15,6 +15,7 @@ from PIL import Image
 
 from rlhf_cli.cli import _split_flags, main
 from rlhf_cli.commands.help import command_help
+from rlhf_cli.commands.sweep.command import split
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import examples as shown_on_help_page
@@ -25,7 +26,6 @@ from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.render.tokenize import row_sequences
 from rlhf_cli.data.rows import images_in
 from rlhf_cli.errors import DataError
-from rlhf_cli.launch.sweep import split
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from rlhf_cli.commands.report.results import PHASES
+from rlhf_cli.commands.report.svg import as_svg
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.report.results import PHASES
-from rlhf_cli.report.svg import as_svg
 from rlhf_cli.reporting import plots
 from rlhf_cli.reporting.plots import Chart, Curve, Point, RunMetrics, alarms, calibration_chart, make_charts
 from rlhf_cli.stages.ppo.losses import CLIP_FRACTION

@@ -197,7 +197,7 @@ def test_only_a_stage_outside_a_chain_prints_next_commands(command, monkeypatch,
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("rlhf_cli.launch.job.run_composed", run)
-    monkeypatch.setattr("rlhf_cli.chain.command._is_first_node", lambda *_: False)
+    monkeypatch.setattr("rlhf_cli.commands.chain.command._is_first_node", lambda *_: False)
     cli.main(command)
     assert screen.lines == ["", "sft", f"details: {LOG}"]
     cli.main(["sft"])

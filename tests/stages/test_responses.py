@@ -13,6 +13,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.parse.formats import parse_row
 from rlhf_cli.data.prepare.prompts import Prompt
@@ -22,7 +23,6 @@ from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.options.schema import SourceConfig
-from rlhf_cli.report.page import write_report
 from rlhf_cli.reporting.tables import comparison
 from rlhf_cli.reward import open_reward
 from rlhf_cli.stages import evaluate, generate

@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
+from rlhf_cli.commands.report.page import render
+from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.report.page import render
-from rlhf_cli.report.runs import read_run
 from rlhf_cli.stages import score
 from rlhf_cli.stages.score import probing
 from tests.support.conversations import say

@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from rlhf_cli.chain.check import check_chain
+from rlhf_cli.commands.chain.check import check_chain
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.errors import CheckpointError, ConfigError, ModelError
 from rlhf_cli.store import cleaning, needed

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli.chain.check import check_chain
+from rlhf_cli.commands.chain.check import check_chain
 from rlhf_cli.common.files import write_json
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job

@@ -12,7 +12,7 @@ from tests.support.ranks import CURRENT_TEST
 SMALL = 2
 FULL_SIZE_IN = (
     # These check the probes, or the notices that follow from them.
-    "tests/chain/",
+    "tests/commands/chain/",
     "tests/training/rl/test_summary.py",
     "tests/training/run/test_derived.py",
     "tests/training/run/test_notices.py",
@@ -21,6 +21,7 @@ FULL_SIZE_IN = (
     "tests/stages/test_rm_",
     "tests/training/supervised/test_outcome.py",
     # These resume or compare the runs of a release or of a real command, whose probes have the full size.
+    "tests/commands/sweep/",
     "tests/compat/",
     "tests/end_to_end/test_cli.py",
     "tests/launch/",

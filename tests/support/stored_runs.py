@@ -5,9 +5,9 @@ import threading
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
-from rlhf_cli.browse.index import Index
-from rlhf_cli.browse.page import Pages
-from rlhf_cli.browse.server import Server
+from rlhf_cli.commands.browse.index import Index
+from rlhf_cli.commands.browse.page import Pages
+from rlhf_cli.commands.browse.server import Server
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.reporting.analysis.stored import rollout_path

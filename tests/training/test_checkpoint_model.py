@@ -17,8 +17,8 @@ import torch
 from safetensors.torch import load_file
 
 from rlhf_cli import cli
+from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.errors import ModelError
-from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import model_files
 from rlhf_cli.store.manifest import read_manifest, update_manifest

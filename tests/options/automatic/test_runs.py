@@ -11,6 +11,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from rlhf_cli.commands.report.runs import read_run
+from rlhf_cli.commands.report.settings import automatic_values
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import compose_stage
@@ -18,8 +20,6 @@ from rlhf_cli.options.automatic.block import as_arguments, from_json, shown_valu
 from rlhf_cli.options.automatic.composed import planning
 from rlhf_cli.options.automatic.table import RULES
 from rlhf_cli.options.schema import STAGES, flatten
-from rlhf_cli.report.runs import read_run
-from rlhf_cli.report.settings import automatic_values
 from rlhf_cli.reporting import metrics
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest, update_manifest

@@ -6,8 +6,8 @@ import re
 import pytest
 import yaml
 
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.common.files import write_json
-from rlhf_cli.report.page import write_report
 from rlhf_cli.reporting.analysis import sampling
 from rlhf_cli.reporting.analysis.findings import FINDINGS, analyze_run, compare_policies, read_findings
 from rlhf_cli.reporting.analysis.stored import StoredResponse, training_files

@@ -15,13 +15,13 @@ import pytest
 
 pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
-from rlhf_cli.report.page import write_report
 from rlhf_cli.reporting.tables import opinion
 from rlhf_cli.stages.annotate import stage as annotate
 from rlhf_cli.stages.annotate.results import write_results

@@ -7,10 +7,10 @@ from unittest import mock
 
 import pytest
 
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
-from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.stages.ppo import dry_run, lag_advice, metrics

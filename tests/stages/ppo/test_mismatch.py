@@ -4,10 +4,10 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.options.schema import PpoMethodConfig
-from rlhf_cli.report.page import write_report
 from rlhf_cli.stages.ppo.mismatch import ratio_mask
 from rlhf_cli.stages.ppo.plan import describe
 from tests.support.ppo_models import write_policy_run

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from rlhf_cli.commands import status
+from rlhf_cli.commands.report.ranking import rank_settings
+from rlhf_cli.commands.report.results import results
+from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.common.stats.means import Z_95, t_quantile
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import checked
-from rlhf_cli.report.ranking import rank_settings
-from rlhf_cli.report.results import results
-from rlhf_cli.report.runs import read_run
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reporting.tables import with_interval
 from rlhf_cli.store.manifest import read_manifest

@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from rlhf_cli import api
+from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
@@ -18,7 +19,6 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.automatic.composed import planning
 from rlhf_cli.options.automatic.facts import NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.options.schema import STAGES, flatten, to_dict
-from rlhf_cli.report.runs import read_run
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.directory import freeze

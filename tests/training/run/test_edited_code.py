@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 
-from rlhf_cli.report.page import render
-from rlhf_cli.report.results import key_metric, reward_change
-from rlhf_cli.report.runs import read_runs
+from rlhf_cli.commands.report.page import render
+from rlhf_cli.commands.report.results import key_metric, reward_change
+from rlhf_cli.commands.report.runs import read_runs
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import Runs, function, rows, said
 from tests.support.tool_cases import write_calling_policy, write_tools

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from rlhf_cli import cli
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.distributed.compiled.probe import wants_compiling
 from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
@@ -25,7 +26,6 @@ from rlhf_cli.models.layout.varlen import reads_cache
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import STAGES, LoraConfig, RolloutConfig
-from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm import client

@@ -12,12 +12,12 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.commands import status
+from rlhf_cli.commands.report.page import render
+from rlhf_cli.commands.report.runs import read_runs
 from rlhf_cli.common import notices
 from rlhf_cli.common.notices import KINDS, MAX_EVENTS, Handler, notify, stored_notices
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.report.page import render
-from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reporting.next_commands import without_next_commands
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.manifest import notice_handler

@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 import torch
 
+from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.node.host_memory import total_host_bytes
-from rlhf_cli.report.page import write_report
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.rollout.builtin.slots import Slots
 from rlhf_cli.rollout.vllm.process import VllmProcess

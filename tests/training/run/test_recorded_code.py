@@ -11,13 +11,13 @@ from types import SimpleNamespace
 import pytest
 
 from rlhf_cli import api
+from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.common.files import digest_file, read_yaml, write_json
 from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import PpoConfig, to_dict
-from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.run.edited_code import read_code

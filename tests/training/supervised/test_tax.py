@@ -9,14 +9,14 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from rlhf_cli.commands.report.results import results
+from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import whole_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.launch.job import checked
-from rlhf_cli.report.results import results
-from rlhf_cli.report.runs import read_run
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.store.manifest import read_manifest

@@ -1,0 +1,255 @@
+"""An index of a run's responses in a temporary SQLite database, so that memory does not grow with the run."""
+
+from __future__ import annotations
+
+import json
+import math
+import sqlite3
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from pathlib import Path
+from typing import NamedTuple
+
+from rlhf_cli.commands.browse.parts import Part, prompt_parts, response_parts, unparsed_text
+from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING, View
+from rlhf_cli.errors import ConfigError, Problem, RunFailed, visible
+from rlhf_cli.reporting.analysis.stored import (
+    StoredResponse,
+    evaluation_files,
+    read_responses,
+    response_of,
+    training_files,
+)
+
+RESPONSES_PER_PAGE = 96
+MAX_GROUPS_PER_PAGE = 24
+UNUSED_COLUMNS = ("token_ids", "tools")
+# A file's responses have consecutive ids, and a group has the id of its first response. Long values have tables of
+# their own, so that a query reads only those that it filters by. `selected` holds the result of the last query.
+SCHEMA = """
+CREATE TABLE responses (id INTEGER PRIMARY KEY, group_id, split, iteration, prompt, ending, score);
+CREATE TABLE scores (id INTEGER, source TEXT, score, PRIMARY KEY (id, source)) WITHOUT ROWID;
+CREATE TABLE texts (id INTEGER PRIMARY KEY, text);
+CREATE TABLE prompt_texts (id INTEGER PRIMARY KEY, text);
+CREATE TABLE contents (id INTEGER PRIMARY KEY, json);
+CREATE TABLE selected (id INTEGER PRIMARY KEY, group_id, iteration, score, is_match);
+CREATE INDEX by_group ON responses (group_id);
+"""
+TABLES = ("responses", "scores", "texts", "prompt_texts", "contents")
+CONDITIONS = {
+    "ending": "ending = :ending",
+    "min_score": "score >= :min_score",
+    "max_score": "score <= :max_score",
+    "prompt_text": "(SELECT instr(text, :prompt_text) FROM prompt_texts WHERE id = r.id)",
+    "text": "(SELECT instr(text, :text) FROM texts WHERE id = r.id)",
+}
+ORDERS = {
+    "newest": "iteration DESC",
+    "oldest": "iteration",
+    "highest": "max(CASE WHEN is_match THEN score END) DESC, iteration DESC",
+    "lowest": "max(CASE WHEN is_match THEN -score END) DESC, iteration DESC",  # DESC puts groups without a score last
+    "spread": "max(score) - min(score) DESC, iteration DESC",
+}
+
+
+@dataclass
+class IndexedFile:
+    """What is known of a file. `version` changes when a resumed run writes it again."""
+
+    version: tuple[object, ...] = ()
+    ids: range = range(0)
+    largest_group: int = 1
+    sources: set[str] = field(default_factory=set)
+    endings: set[str] = field(default_factory=set)
+    problem: str = ""
+
+
+class Group(NamedTuple):
+    """The responses to one prompt, from the highest score down, each with whether it matches the filters."""
+
+    iteration: int
+    prompt: str
+    responses: list[tuple[StoredResponse, bool]]
+
+
+class Totals(NamedTuple):
+    """The responses of one iteration, whether or not the view includes it."""
+
+    iteration: int
+    num_responses: int
+    num_matches: int
+    num_scores: int
+    score_sum: float
+
+
+class Selection(NamedTuple):
+    """One page of the groups in which a response matches."""
+
+    groups: list[Group]
+    num_groups: int
+    page: int
+    num_pages: int
+    totals: list[Totals]
+
+
+class Index:
+    """Not thread-safe. Nothing is written to the run directory."""
+
+    def __init__(self, run_dir: Path):
+        self.run_dir = run_dir
+        self.files: dict[str, dict[int, IndexedFile]] = {TRAINING: {}, HELD_OUT: {}}
+        self._next_id = 0
+        self._db = sqlite3.connect("", check_same_thread=False)  # an unlinked file, so a kill leaves nothing behind
+        self._db.executescript(SCHEMA)
+
+    def close(self) -> None:
+        self._db.close()
+
+    def num_responses(self, split: str) -> int:
+        return sum(len(file.ids) for file in self.files[split].values())
+
+    def sources(self, split: str) -> list[str]:
+        return sorted({name for file in self.files[split].values() for name in file.sources})
+
+    def endings(self, split: str) -> list[str]:
+        return sorted({name for file in self.files[split].values() for name in file.endings})
+
+    def update(self) -> None:
+        """Read new and changed files, and forget removed ones. Raises RunFailed if the index cannot be written."""
+        try:
+            for split, paths in ((TRAINING, training_files(self.run_dir)), (HELD_OUT, evaluation_files(self.run_dir))):
+                for iteration in self.files[split].keys() - paths.keys():
+                    self._forget(split, iteration)
+                for iteration, path in paths.items():
+                    self._update_file(split, iteration, path)
+        except sqlite3.OperationalError as error:
+            raise RunFailed(
+                f"the temporary index of {self.run_dir} cannot be written ({error}); set TMPDIR to a directory with"
+                " free space of three times the size of the stored responses"
+            ) from None
+
+    def _update_file(self, split: str, iteration: int, path: Path) -> None:
+        name = path.relative_to(self.run_dir)
+        known = self.files[split].get(iteration)
+        try:
+            status = path.stat()
+            version = (name, status.st_ino, status.st_mtime_ns, status.st_size)
+            if known is not None and known.version == version:
+                return
+            responses, corrupt_lines = read_responses(path)
+        except OSError as error:
+            self._forget(split, iteration)
+            self.files[split][iteration] = IndexedFile(problem=f"{name} cannot be read ({error.strerror})")
+            return
+        self._forget(split, iteration)
+        file = IndexedFile(version, range(self._next_id, self._next_id + len(responses)))
+        if corrupt_lines:
+            file.problem = f"{name}: corrupt lines skipped: {len(corrupt_lines)}, first line {corrupt_lines[0]}"
+        with self._db:
+            self._insert(split, iteration, file, responses)
+        self._next_id = file.ids.stop
+        self.files[split][iteration] = file
+
+    def _insert(self, split: str, iteration: int, file: IndexedFile, responses: Sequence[StoredResponse]) -> None:
+        groups: dict[tuple[int, str], list[int]] = {}
+        for id, response in zip(file.ids, responses, strict=True):
+            prompt = prompt_parts(response)
+            key = _prompt_key(response, prompt)
+            group = groups.setdefault((response.group, key), [])
+            group.append(id)
+            ending = visible(response.ending or "")
+            scores = {visible(name): score for name, score in response.by_source.items()}
+            file.largest_group = max(file.largest_group, len(group))
+            file.sources.update(scores)
+            file.endings.update([ending] if ending else [])
+            parts = [*response_parts(response), Part("text", "", unparsed_text(response))]
+            content = {name: value for name, value in response.row.items() if name not in UNUSED_COLUMNS}
+            values = (id, group[0], split, iteration, key, ending, response.score)
+            self._db.execute("INSERT INTO responses VALUES (?, ?, ?, ?, ?, ?, ?)", values)
+            self._db.executemany("INSERT INTO scores VALUES (?, ?, ?)", [(id, *score) for score in scores.items()])
+            self._db.execute("INSERT INTO texts VALUES (?, ?)", (id, _searchable(parts)))
+            self._db.execute("INSERT INTO prompt_texts VALUES (?, ?)", (id, _searchable(prompt)))
+            self._db.execute("INSERT INTO contents VALUES (?, ?)", (id, json.dumps(content)))
+
+    def _forget(self, split: str, iteration: int) -> None:
+        if (file := self.files[split].get(iteration)) is not None:
+            with self._db:
+                for table in TABLES:
+                    self._db.execute(f"DELETE FROM {table} WHERE id >= ? AND id < ?", (file.ids.start, file.ids.stop))
+            del self.files[split][iteration]
+
+    def select(self, view: View) -> Selection:
+        """The groups of a view; of its last page if it names a later one. Raises ConfigError for an invalid view."""
+        view.check()
+        if view.source and view.source not in (sources := self.sources(view.split)):
+            known = ", ".join(sources) or "none"
+            raise ConfigError(Problem("source", f"got {view.source!r}; sources of the {view.split} responses: {known}"))
+        self._match(view)
+        totals = self._db.execute(
+            "SELECT iteration, count(*), sum(is_match), count(score), total(score) FROM selected GROUP BY 1 ORDER BY 1"
+        ).fetchall()
+        in_range = "FROM selected WHERE iteration BETWEEN ? AND ?"
+        count = f"SELECT count(DISTINCT group_id) {in_range} AND is_match"
+        (num_groups,) = self._db.execute(count, view.iterations).fetchone()
+        largest = max((file.largest_group for file in self.files[view.split].values()), default=1)
+        page_size = max(1, min(MAX_GROUPS_PER_PAGE, RESPONSES_PER_PAGE // largest))
+        num_pages = max(1, math.ceil(num_groups / page_size))
+        page = min(int(view.page), num_pages)
+        found = self._db.execute(
+            f"SELECT group_id, iteration {in_range} GROUP BY group_id HAVING max(is_match)"
+            f" ORDER BY {ORDERS[view.sort]}, group_id LIMIT ? OFFSET ?",
+            (*view.iterations, page_size, (page - 1) * page_size),
+        ).fetchall()
+        groups = [self._group(group_id, iteration) for group_id, iteration in found]
+        return Selection(groups, num_groups, page, num_pages, [Totals(*row) for row in totals])
+
+    def _match(self, view: View) -> None:
+        """Fill `selected` with the responses of the view's split and prompt, and mark those that match."""
+        conditions = " AND ".join(condition for name, condition in CONDITIONS.items() if getattr(view, name)) or "1"
+        score = "(SELECT score FROM scores WHERE id = responses.id AND source = :source)" if view.source else "score"
+        values = vars(view) | {
+            "text": _folded(view.text),
+            "prompt_text": _folded(view.prompt_text),
+            "min_score": _widened(view.min_score, -1),
+            "max_score": _widened(view.max_score, 1),
+        }
+        with self._db:
+            self._db.execute("DELETE FROM selected")
+            self._db.execute(
+                f"INSERT INTO selected SELECT id, group_id, iteration, score, CASE WHEN {conditions} THEN 1 ELSE 0 END"
+                f" FROM (SELECT id, group_id, iteration, ending, {score} AS score FROM responses"
+                " WHERE split = :split AND :prompt IN ('', prompt)) AS r",
+                values,
+            )
+
+    def _group(self, group_id: int, iteration: int) -> Group:
+        rows = self._db.execute(
+            "SELECT prompt, json, is_match FROM responses JOIN selected USING (id) JOIN contents USING (id)"
+            " WHERE responses.group_id = ? ORDER BY selected.score DESC, id",
+            (group_id,),
+        ).fetchall()
+        responses = [(response_of(json.loads(content)), bool(is_match)) for _, content, is_match in rows]
+        return Group(iteration, rows[0][0], responses)
+
+
+def _prompt_key(response: StoredResponse, prompt: Sequence[Part]) -> str:
+    """The prompt's row, or a digest of its content in the files of releases that did not store the row."""
+    if response.prompt_row is not None:
+        return str(response.prompt_row)
+    return "text-" + blake2b(json.dumps(prompt).encode(), digest_size=6).hexdigest()
+
+
+def _widened(limit: str, direction: int) -> float:
+    """A limit on the score that also admits its own value in float32, where 0.2 is 0.20000000298."""
+    value = float(limit or 0)
+    return value + direction * abs(value) * 2**-23
+
+
+def _searchable(parts: Sequence[Part]) -> bytes:
+    return _folded("\n".join(Path(part.text).name if part.kind == "image" else part.text for part in parts))
+
+
+def _folded(text: str) -> bytes:
+    """Bytes, since SQLite's strings cannot hold half of a surrogate pair."""
+    return text.casefold().encode(errors="surrogatepass")

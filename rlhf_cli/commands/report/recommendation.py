@@ -1,0 +1,198 @@
+"""The top of the page: which model to use, how much better it is, and its responses before and after training.
+
+A model is recommended only among runs whose gains can be compared, so each such group has its own recommendation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+
+from rlhf_cli.commands.report.chain import ChainBox
+from rlhf_cli.commands.report.curves import list_names
+from rlhf_cli.commands.report.outdated import Outdated, shown_path
+from rlhf_cli.commands.report.ranking import RankedGroup, Ranking, Setting, describe_differences, is_positive
+from rlhf_cli.commands.report.responses import Comparison, before_and_after
+from rlhf_cli.commands.report.results import key_change
+from rlhf_cli.commands.report.runs import RunRecord
+from rlhf_cli.common.notices import affecting_result, stored_notices
+from rlhf_cli.common.stats.means import mean_over_seeds
+from rlhf_cli.options.schema.reward import source_labels
+from rlhf_cli.options.schema.stages.info import CONTINUED
+from rlhf_cli.reporting.tables import measure_name, with_interval
+
+WEIGHT_ROLES = ("policy", "base", "adapter", CONTINUED)  # of the parents whose weights a run starts from
+
+
+class Recommendation(NamedTuple):
+    """One answer to the question which model to use.
+
+    Attributes:
+        scope: The runs that it is about, if the page has several recommendations.
+        advice: The words before the model's path.
+        result: How much better the model is.
+        is_clear: Whether its gain is beyond the noise, and there is no caveat.
+    """
+
+    scope: str
+    advice: str
+    model: str
+    result: str
+    remarks: list[str]
+    responses: Comparison | None = None
+    is_clear: bool = False
+
+
+def recommend(
+    runs: Sequence[RunRecord], ranking: Ranking | None, chain: Sequence[Sequence[ChainBox]], outdated: Outdated
+) -> tuple[list[Recommendation], list[str]]:
+    """Return the recommendations, and the sentences that say which models they do not compare."""
+    final = _final_runs(runs, chain)
+    unfinished = [f"{run.name} ({run.status})" for run in runs if run.info.trains and run.status != "complete"]
+    notes = [f"Not finished: {', '.join(unfinished)}."] if unfinished else []
+    if ranking is None:
+        if len(final) > 1:
+            return [], [f"No model is recommended, since none has a held-out gain. {_not_compared(final)}", *notes]
+        return [_of_only_model(run, outdated) for run in final], notes
+    limits = []
+    if len(ranking.groups) > 1:
+        limits.append(f"No model is best overall. {describe_differences(ranking.groups)}")
+    ranked = {run.name for group in ranking.groups for setting in group.settings for run in setting.runs}
+    if others := [run for run in final if run.name not in ranked]:
+        limits.append(_not_compared(others))
+    return [_of_group(group, outdated) for group in ranking.groups], [*limits, *notes]
+
+
+def _not_compared(runs: Sequence[RunRecord]) -> str:
+    advice = "`rlhf evaluate` compares models on the same prompts."
+    if all(run.manifest.get("reward") for run in runs):
+        advice = "`rlhf score` measures reward models on the same data."
+    return f"Not compared: {', '.join(run.name for run in runs)}. {advice}"
+
+
+def _final_runs(runs: Sequence[RunRecord], chain: Sequence[Sequence[ChainBox]]) -> list[RunRecord]:
+    """Return the finished models that no other one was trained from. Reward models count only without a policy."""
+    trained = [run for run in runs if run.info.trains and run.status == "complete"]
+    models = [run for run in trained if not run.manifest.get("reward")] or trained
+    keys = {str(run.path) for run in models}
+    unvisited = [box for step in chain for box in step if box.key in keys]
+    ancestors = set()
+    while unvisited:
+        for role, parent in unvisited.pop().parents:
+            if role in WEIGHT_ROLES and parent.key not in ancestors:
+                ancestors.add(parent.key)
+                unvisited.append(parent)
+    return [run for run in models if str(run.path) not in ancestors]
+
+
+def _of_only_model(run: RunRecord, outdated: Outdated) -> Recommendation:
+    result = key_change(run) or "It has no metrics."
+    remarks = list(_caveats(run, outdated))
+    return Recommendation("", "The final model is", _model_path(run), result, remarks, before_and_after(run))
+
+
+def _of_group(group: RankedGroup, outdated: Outdated) -> Recommendation:
+    best = group.settings[0]
+    assert best.gain is not None
+    run = _best_seed(best)
+    members = [member for setting in group.settings for member in setting.runs]
+    scope = f"{group.name}: {list_names(members)}; reward: {_reward_name(run)}" if group.name else ""
+    measure = measure_name(group.conditions.measure)
+    verdict = [group.verdict] if group.verdict else []
+    if best.gain.mean <= 0:
+        result = f"No gain in held-out {measure}: {best.label} has {with_interval(best.gain)}"
+        remarks = [*verdict, *_doubts(run, outdated)]
+        return Recommendation(scope, "Keep the initial model,", _initial_model(run), result, remarks)
+    is_clear = best.is_sound and is_positive(best.gain)
+    advice = "Use" if is_clear else "No clear gain; the best candidate is"
+    caveats = list(_caveats(run, outdated))
+    if not _has_weights(run):
+        advice = "The weights are missing; the best run was"
+    if not best.is_sound:
+        advice = "Training collapsed or failed; check"
+        unsound = [other.name for other in best.runs if other.has_collapsed or other.status == "failed"]
+        caveats.insert(0, f"Of the runs with this setting, these collapsed or failed: {', '.join(unsound)}.")
+    result = f"{with_interval(best.gain)} in held-out {measure} over {_initial_model(run)}"
+    remarks = [_describe_interval(best, run), _describe_reward(run), *verdict, *caveats]
+    responses = before_and_after(run)
+    return Recommendation(scope, advice, _model_path(run), result, remarks, responses, is_clear and not caveats)
+
+
+def _best_seed(setting: Setting) -> RunRecord:
+    measured = [run for run in setting.runs if setting.gains.get(run.seed)]
+
+    def merit(run: RunRecord) -> tuple[bool, bool, float]:
+        return not run.has_collapsed, _has_weights(run), fmean(setting.gains[run.seed].values())
+
+    return max(measured, key=merit)
+
+
+def _describe_interval(setting: Setting, run: RunRecord) -> str:
+    num_prompts = len(set.intersection(*map(set, setting.gains.values())))
+    text = f"The range is a 95% interval on {num_prompts:,} held-out prompts."
+    own = mean_over_seeds([setting.gains[run.seed]])
+    if len(setting.gains) > 1 and own is not None:
+        text += f" The gain is the mean of {len(setting.gains)} seeds, with this run at {own.mean:+.3f}."
+    return text
+
+
+def _describe_reward(run: RunRecord) -> str:
+    if run.settings.get("eval.select_by"):
+        return f"It is measured by {_reward_name(run)} (eval.select_by)."
+    return f"It is measured by the training reward ({_reward_name(run)}), so check it with an independent one."
+
+
+def _caveats(run: RunRecord, outdated: Outdated) -> Iterator[str]:
+    """Yield what a user of the run's model must know."""
+    if run.earlier_result is not None:
+        yield f"It is from iteration {run.delivered} of {run.num_iterations}, which the same prompts chose."
+    if run.final_metrics.get("best_step") == 0:
+        yield "It is the model before training, which had the lowest held-out loss."
+    if not _has_weights(run):
+        yield "Its weights are no longer there."
+    yield from _doubts(run, outdated)
+
+
+def _doubts(run: RunRecord, outdated: Outdated) -> Iterator[str]:
+    """Yield what limits any conclusion from the run's results."""
+    if run.delivers_average:
+        yield "model/ is a moving average that was not evaluated. These results are those of the last policy."
+    if outdated.reasons(run.path):
+        yield "The run is outdated, because its inputs have changed."
+    codes = ["collapsed"] if run.has_collapsed else []
+    codes += dict.fromkeys(notice.name for notice in affecting_result(stored_notices(run.manifest)))
+    if codes:
+        yield f"See its warnings below: {', '.join(codes)}."
+
+
+def _has_weights(run: RunRecord) -> bool:
+    folder = _model_folder(run)
+    return (run.path / folder).is_dir() and (folder != "model" or run.stored.missing_result is None)
+
+
+def _model_folder(run: RunRecord) -> str:
+    """Return the folder of the weights that were evaluated, if they were saved."""
+    return "last_policy" if run.delivers_average and (run.path / "last_policy").is_dir() else "model"
+
+
+def _model_path(run: RunRecord) -> str:
+    return str(shown_path(run.path / _model_folder(run)))
+
+
+def _initial_model(run: RunRecord) -> str:
+    return str(run.settings.get(run.info.branch_option or "") or run.settings.get("model.path"))
+
+
+def _reward_name(run: RunRecord) -> str:
+    """Name the sources in which a run's gain is measured."""
+    if source := run.settings.get("eval.select_by"):
+        return str(source)
+    names = []
+    for label, source in zip(source_labels(run.sources).values(), run.sources, strict=True):
+        is_unnamed = source.get("path") and not source.get("name") and not source.get("function")
+        name = Path(str(source["path"])).name if is_unnamed else label
+        if weight := source.get("weight", 1):
+            names.append(name if weight == 1 else f"{weight} × {name}")
+    return " + ".join(names) or "from the episodes"

@@ -1,0 +1,103 @@
+"""The responses of several runs to the same prompts, side by side."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from rlhf_cli.commands.report.runs import Prompt, Responses, RunRecord
+from rlhf_cli.reporting import plots
+from rlhf_cli.reporting.tables import short_names
+
+NUM_PROMPTS, NUM_ALONE = 6, 3  # shown of runs that answer the same prompts, and of a run that stands alone
+NUM_BEFORE_AND_AFTER = 2
+
+
+class Comparison(NamedTuple):
+    """Responses of several runs to the same prompts, side by side.
+
+    Attributes:
+        columns: Responses by who wrote them, and when.
+        owners: The run of each column that belongs to only one.
+    """
+
+    runs: list[str]
+    prompts: list[Prompt]
+    columns: dict[str, Responses]
+    owners: Mapping[str, str] = {}
+
+    def images(self, prompt: Prompt) -> list[str]:
+        """The paths of a prompt's images."""
+        return next((responses[prompt]["images"] for responses in self.columns.values() if prompt in responses), [])
+
+
+def compare_responses(runs: Sequence[RunRecord]) -> list[Comparison]:
+    """Each run in one comparison at least, prompts that many runs answer first."""
+    newest = {run.name: run.samples[-1][1] for run in runs}
+    answered: dict[tuple[str, ...], list[Prompt]] = {}  # prompts by the runs that answer them
+    for prompt in dict.fromkeys(prompt for responses in newest.values() for prompt in responses):
+        answered.setdefault(tuple(name for name in newest if prompt in newest[name]), []).append(prompt)
+    left, comparisons = set(newest), []
+    for names, prompts in sorted(answered.items(), key=lambda entry: (-len(entry[0]), -len(entry[1]))):
+        if left & set(names):
+            left -= set(names)
+            chosen = _spread(prompts)
+            columns = _columns([run for run in runs if run.name in names], chosen)
+            shown = chosen if len(columns) > 1 else chosen[:NUM_ALONE]
+            owners = {_newest_title(run): run.name for run in runs if run.name in names}
+            comparisons.append(Comparison(list(names), shown, columns, owners))
+    return comparisons
+
+
+def before_and_after(run: RunRecord) -> Comparison | None:
+    """The first responses that training changed; None without those of both the initial and the delivered model."""
+    step = run.delivered if run.is_rl else int(run.final_metrics.get("best_step", run.final_metrics.get("steps", 0)))
+    samples = dict(run.samples)
+    if not step or 0 not in samples or step not in samples:
+        return None
+    before = samples[0]
+    after = samples[step]
+    changed = [
+        prompt for prompt in after if prompt in before and before[prompt]["response"] != after[prompt]["response"]
+    ]
+    columns = {"before": before, f"after {'iteration' if run.is_rl else 'step'} {step}": after}
+    return Comparison([run.name], changed[:NUM_BEFORE_AND_AFTER], columns)
+
+
+def answers(runs: Sequence[RunRecord]) -> list[Comparison]:
+    """Of each run of generate and evaluate what its policies have answered."""
+    found = []
+    for run in runs:
+        if run.answers:
+            names = short_names([Path(policy) for policy in run.answers])
+            columns = dict(zip(names, run.answers.values(), strict=True))
+            found.append(Comparison([run.name], _spread(list(next(iter(run.answers.values())))), columns))
+    return found
+
+
+def _spread(prompts: list[Prompt]) -> list[Prompt]:
+    """Some of them, from all over the file."""
+    count = min(NUM_PROMPTS, len(prompts))
+    return [prompts[i * len(prompts) // count] for i in range(count)]
+
+
+def _columns(runs: Sequence[RunRecord], prompts: Sequence[Prompt]) -> dict[str, Responses]:
+    """What the policies wrote before training, once for all runs that began with the same; then each run."""
+    before: dict[str, Responses] = {}
+
+    def told(responses: Responses) -> list[tuple[object, float]]:
+        """Texts with their rewards, which the ranks may have rounded otherwise."""
+        rows = [responses.get(prompt, {}) for prompt in prompts]
+        return [(row.get("response"), round(plots.as_number(row.get("score")) or 0.0, 1)) for row in rows]
+
+    for run in runs:
+        step, first = run.samples[0]
+        if len(run.samples) > 1 and step == 0 and told(first) not in map(told, before.values()):
+            before[run.name] = first
+    columns = {"before" if len(before) == 1 else f"before {name}": responses for name, responses in before.items()}
+    return columns | {_newest_title(run): run.samples[-1][1] for run in runs}
+
+
+def _newest_title(run: RunRecord) -> str:
+    return f"{run.name}, {'iteration' if run.is_rl else 'step'} {run.samples[-1][0]}"

@@ -1,0 +1,406 @@
+"""Run directories as data. What is damaged or missing is named in `problems`; the rest is read all the same."""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Literal, TypeVar, cast
+
+from rlhf_cli.commands.report.images import image_key, row_images
+from rlhf_cli.common.files import read_rows, read_yaml
+from rlhf_cli.common.notices import CORRECTED_REWARD, Notice, has_collapsed, stored_notices
+from rlhf_cli.data.kept_images import IMAGES, with_text
+from rlhf_cli.data.parse.messages import parse_messages
+from rlhf_cli.data.rows import Message, plain_prompt, transcript
+from rlhf_cli.distributed.process import FailureReport, read_failures
+from rlhf_cli.errors import DataError, ModelError, RlhfError, message
+from rlhf_cli.options.schema import flatten, public
+from rlhf_cli.options.schema.effects import is_among, neutral_options
+from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.stages.info import Panel
+from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
+from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
+from rlhf_cli.reporting.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
+from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
+from rlhf_cli.store.manifest import read_manifest, with_derived_values
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.stored_run import StoredRun
+
+T = TypeVar("T")
+STAGE_LINE = re.compile(r"^stage: *\S", re.MULTILINE)  # of a frozen config
+DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
+MESSAGE_CHARS = 500
+
+Prompt = tuple[Any, ...]  # its text, how often it has stood in the file before, then the `image_key` of each image
+Group = Literal["supervised", "policies", "students", "others"]
+Responses = dict[Prompt, Row]  # rows with response, the paths of the images, and perhaps score
+
+
+@dataclass(frozen=True)
+class RunRecord(RunMetrics):
+    """config, manifest: {} where there is none; samples: the first and the last ones, with the step of the policy that
+    wrote them; evaluation: the newest one of a reward model; answers: in runs of generate and evaluate the first
+    response of each policy to each prompt; comparison: of an evaluate run; opinion: of people, in a run of annotate;
+    case_images: the paths for each of the opinion's cases; problems: what could not be read;
+    failure: the message of the rank that failed first; requested: the config without the values that the run derived.
+    """
+
+    path: Path
+    manifest: Row
+    config: Row
+    samples: list[tuple[int, Responses]]
+    evaluation: Row
+    answers: dict[str, Responses]
+    comparison: Table | None
+    opinion: Opinion | None
+    problems: list[str]
+    failure: str
+    case_images: Sequence[list[str]] = ()
+    score_summary: Row = field(default_factory=dict)
+    requested: Row = field(default_factory=dict)
+
+    @cached_property
+    def settings(self) -> Row:
+        """The config by full key."""
+        return dict(flatten(self.config))
+
+    @cached_property
+    def defining_options(self) -> Row:
+        """The requested options that affect the result, by full key, without the seed."""
+        others = [*neutral_options(collect(self.info.config, self.requested)[0]), "train.seed"]
+        return {key: value for key, value in flatten(self.requested) if not is_among(key, others)}
+
+    @property
+    def algorithm(self) -> str:
+        """The stage, or which of its algorithms the run uses, and the parts that the user has replaced."""
+        return self.info.qualified(self.info.algorithm(self.settings), self.settings)
+
+    @cached_property
+    def panels(self) -> tuple[Panel, ...]:
+        """The stage's charts, and one for each other metric that a user's function may have logged."""
+        if not self.info.custom_functions(self.settings):
+            return self.info.panels
+        logged = fnmatch.filter({name for line in self.lines for name in line}, self.info.custom_metrics)
+        drawn = {name for panel in self.info.panels for name in panel.training}
+        custom = [Panel(name, "value", (name,), (f"eval_{name}",)) for name in sorted(set(logged) - drawn)]
+        return (*self.info.panels, *custom)
+
+    @property
+    def group(self) -> Group:
+        """The runs with which this one shares its table and its charts."""
+        if self.info.iterates:
+            return "students" if self.info.has_teacher else "policies"
+        return "supervised" if self.info.trains else "others"
+
+    @cached_property
+    def stored(self) -> StoredRun:
+        return StoredRun(self.path, cast(Manifest, self.manifest))
+
+    @property
+    def status(self) -> str:
+        return str(self.stored.live.status or ("unknown" if self.problems else "not started"))
+
+    @property
+    def is_rl(self) -> bool:
+        return self.info.iterates
+
+    @property
+    def final_metrics(self) -> dict[str, float]:
+        """Those that a finished run left in its manifest."""
+        metrics = self.manifest.get("metrics")
+        numbers = {k: as_number(v) for k, v in metrics.items()} if isinstance(metrics, dict) else {}
+        return {k: v for k, v in numbers.items() if v is not None}
+
+    @property
+    def earlier_result(self) -> int | None:
+        """The iteration of a finished run's model/, if that is not its last one."""
+        best = self.final_metrics.get("best_iteration")
+        return None if best is None or best == self.final_metrics.get("iterations") else int(best)
+
+    @property
+    def num_iterations(self) -> int:
+        return int(self.final_metrics.get("iterations", self.lines[-1]["step"] if self.lines else 0))
+
+    @property
+    def delivered(self) -> int:
+        """The iteration of a finished run's model/."""
+        return self.num_iterations if self.earlier_result is None else self.earlier_result
+
+    @property
+    def delivers_average(self) -> bool:
+        """Whether model/ is the moving average of ppo.ema, which is not evaluated."""
+        is_elsewhere = self.earlier_result is not None or (self.path / "averaged_policy").is_dir()
+        return bool(self.settings.get("ppo.ema")) and not is_elsewhere
+
+    @property
+    def seed(self) -> str:
+        """train.seed as a key, whatever the config holds."""
+        return repr(self.settings.get("train.seed"))
+
+    @cached_property
+    def comparable_from(self) -> int | None:
+        """The first step that was evaluated since code was edited or a reward was corrected; None if neither was."""
+        edits = [change.get("step") for change in entries(self.manifest, "code_changes")]
+        corrections = [notice.step for notice in stored_notices(self.manifest) if notice.subject == CORRECTED_REWARD]
+        steps = [step + 1 if step else 0 for step in edits] + [step for step in corrections if step]
+        return max(steps, default=None)
+
+    @property
+    def has_one_reward(self) -> bool:
+        """Whether one reward has scored all evaluations, so that their differences are gains."""
+        return self.comparable_from is None
+
+    @property
+    def has_gains(self) -> bool:
+        """Whether its evaluations measure a gain. If every source has the weight 0, the reward is a constant."""
+        options = ("eval.select_by", "environment.factory", "environment.agent")
+        is_constant = bool(self.sources) and not any(source.get("weight", 1) for source in self.sources)
+        return self.has_one_reward and (not is_constant or any(map(self.settings.get, options)))
+
+    @property
+    def has_collapsed(self) -> bool:
+        return has_collapsed(self.manifest)
+
+    @property
+    def selection(self) -> str | None:
+        """Which policy model/ is, and why. Releases up to 0.4.0 stored only the iteration."""
+        stored = self.manifest.get("selection")
+        if isinstance(stored, dict):
+            return f"model/ is {stored.get('reason')}"
+        return None if self.earlier_result is None else f"model/ is the policy from iteration {self.earlier_result}."
+
+    @property
+    def is_selection_routine(self) -> bool:
+        """Whether model/ is known to be the last policy, without a caveat. Releases up to 0.6.0 did not store this."""
+        stored = self.manifest.get("selection")
+        return isinstance(stored, dict) and bool(stored.get("routine"))
+
+    @property
+    def notices(self) -> list[Notice]:
+        """Also those that older releases stored elsewhere."""
+        notices = stored_notices(self.manifest)
+        codes = {notice.name for notice in notices}
+        # Before 0.4.0, only metrics.jsonl had the alarms.
+        notices += [Notice(alarm.name, int(alarm.step), "") for alarm in alarms([self]) if alarm.name not in codes]
+        if not codes & {"eval_leakage", "inherited_leakage"}:
+            for leak in entries(self.manifest, "eval_rows_seen"):
+                text = f"{leak.get('rows')} held-out rows were trained on in {leak.get('run_dir')}"
+                notices += [Notice("inherited_leakage", 0, text)] if leak.get("rows") else []
+        return notices
+
+    @property
+    def versions(self) -> Row | None:
+        """Of the packages, by name; None if the manifest has none."""
+        found = self.manifest.get("versions")
+        if not isinstance(found, dict):
+            return None
+        if found.get("rlhf-cli") == "0.1.0":  # three releases stored this number
+            return found | {"rlhf-cli": "0.3.0 or earlier"}
+        return found
+
+    def last(self, *names: str) -> float | None:
+        """That of the model which a finished run has made, and which need not be the last one; else the newest."""
+        final = [self.final_metrics[name] for name in names if name in self.final_metrics]
+        return next(iter(final or [point.y for point in self.series(*names)[-1:]]), None)
+
+
+def find_runs(places: Sequence[Path]) -> list[Path]:
+    """Every run directory that is named or lies below a named folder, resolved, each once.
+
+    Raises DataError for what does not exist and for a folder without a run.
+    """
+    found: list[Path] = []
+    for place in places:
+        if not place.is_dir():
+            raise DataError(f"{place}: no such directory; give run directories, or a directory that contains some")
+        below = [path.resolve() for path in _runs_below(place, DEPTH)]
+        if not below:
+            raise DataError(
+                f"{place} holds no run (no manifest.json or config.yaml of `rlhf` in or below it);"
+                " give run directories, or a directory that contains some"
+            )
+        found += below
+    return list(dict.fromkeys(found))
+
+
+def _runs_below(place: Path, depth: int) -> Iterator[Path]:
+    """Links are followed; one that leads back ends at the depth."""
+    try:
+        if _is_run(place):
+            yield place  # what lies in a run belongs to it
+        elif depth:
+            for folder in sorted(p for p in place.iterdir() if p.is_dir() and not p.name.startswith(".")):
+                yield from _runs_below(folder, depth - 1)
+    except OSError:
+        return  # a folder of somebody else
+
+
+def _is_run(place: Path) -> bool:
+    """Whether a directory is a run, however little of it is there or can be read."""
+    if (place / "manifest.json").is_file():
+        try:
+            return "stage" in read_manifest(place)
+        except (ModelError, OSError):
+            return True  # damaged; the report says so
+    config = place / "config.yaml"
+    return config.is_file() and bool(STAGE_LINE.search(config.read_text(encoding="utf-8", errors="replace")))
+
+
+def read_runs(paths: Sequence[Path]) -> list[RunRecord]:
+    """The runs in the order in which they were started; those without a known start come last."""
+    runs = [read_run(path, name) for path, name in zip(paths, short_names(paths), strict=True)]
+    return sorted(runs, key=lambda run: str(run.manifest.get("started") or "~"))
+
+
+def read_run(path: Path, name: str) -> RunRecord:
+    """Never raises for what lies in the directory."""
+    problems: list[str] = []
+
+    def content(file: Path, parse: Callable[[Row], T], default: T) -> T:
+        """What `parse` makes of a JSON file; `default` where it is missing or damaged."""
+        read = lambda: parse(_mapping(json.loads(file.read_text("utf-8"))))
+        return attempt(read, default, file, problems) if file.is_file() else default
+
+    manifest = manifest_of(path, problems)
+    config_path = path / "config.yaml"
+    read_config = lambda: public(_mapping(read_yaml(config_path)))
+    config: Row = attempt(read_config, {}, config_path, problems, "; no settings are shown")
+    has_step = lambda row: type(row.get("step")) is int and as_number(row["step"]) is not None
+    # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.
+    files = list((evaluation_files(path) or numbered_files(path / "samples", r"step_([0-9]+)\.jsonl")).items())
+    evaluations = numbered_files(path / "evaluation", r"step_([0-9]+)\.json")
+    metrics = manifest.get("metrics")
+    of_model = as_number(metrics.get("best_step", metrics.get("best_iteration"))) if isinstance(metrics, dict) else None
+    reward = config.get("reward")
+    ends = dict.fromkeys([files[0], next((f for f in files if f[0] == of_model), files[-1])]) if files else {}
+    evaluation = evaluations.get(-1 if of_model is None else int(of_model)) or next(
+        reversed(evaluations.values()), None
+    )
+    answers: dict[str, list[Row]] = {}
+    for row in _rows(path / "responses.jsonl", problems, lambda row: isinstance(row.get("response"), str | list)):
+        if row.get("sample") == 0:
+            answers.setdefault(str(row.get("policy")), []).append(row)
+
+    def annotated(annotation: Row) -> tuple[Opinion | None, list[list[str]]]:
+        return opinion(annotation), [row_images(case, path) for case in annotation.get("disagreements", [])]
+
+    unannotated: tuple[Opinion | None, list[list[str]]] = (None, [])
+    of_raters, case_images = content(path / "annotation.json", annotated, unannotated)
+    failures: list[FailureReport] = []
+    if manifest.get("status") != "complete":
+        failures = attempt(lambda: read_failures(path), [], path / "logs", problems)
+    return RunRecord(
+        name=name,
+        stage=str(manifest.get("stage") or config.get("stage") or "unknown"),
+        lines=sorted(_rows(path / "metrics.jsonl", problems, has_step), key=lambda row: row["step"]),
+        sources=entries(reward, "sources") if isinstance(reward, dict) else [],
+        path=path,
+        manifest=manifest,
+        config=with_derived_values(config, manifest),
+        requested=config,
+        samples=[(step, read_samples(file, path, problems)) for step, file in ends],
+        evaluation=content(evaluation, lambda found: found, {}) if evaluation else {},
+        answers={policy: _by_prompt(rows, path) for policy, rows in answers.items()},
+        comparison=content(path / "evaluation.json", lambda e: comparison(e, f"{name}: policies compared"), None),
+        opinion=of_raters,
+        case_images=case_images,
+        score_summary=content(path / SUMMARY, _checked_summary, {}),
+        problems=problems,
+        failure=f"rank {failures[0].rank}: {message(str(failures[0].message), MESSAGE_CHARS)}" if failures else "",
+    )
+
+
+def read_samples(file: Path, run_dir: Path, problems: list[str]) -> Responses:
+    """Read the responses of one evaluation."""
+
+    def is_sample(row: Row) -> bool:
+        return isinstance(row.get("prompt"), str) and isinstance(row.get("response"), str | list)
+
+    return _by_prompt(_rows(file, problems, is_sample), run_dir)
+
+
+def _checked_summary(summary: Row) -> Row:
+    """Raise now what showing a corrupt summary of `rlhf score` would raise later."""
+    score_tables(summary)
+    best_of_n_charts(summary, 0, "")
+    list(score_remarks(summary))
+    judge_remarks(summary)
+    return summary
+
+
+def manifest_of(path: Path, problems: list[str]) -> Row:
+    """{} for one that is missing or damaged, which is added to the problems."""
+    return attempt(lambda: dict(read_manifest(path)), {}, path / "manifest.json", problems)
+
+
+def entries(manifest: Row, key: str) -> list[Row]:
+    """A list of objects in a manifest, without what is damaged."""
+    found = manifest.get(key)
+    return [entry for entry in found if isinstance(entry, dict)] if isinstance(found, list) else []
+
+
+def attempt(read: Callable[[], T], default: T, path: Path, problems: list[str], effect: str = "") -> T:
+    """What `read` returns, or `default` when it fails, which is added to the problems. effect: what the page lacks."""
+    try:
+        return read()
+    except RlhfError as error:  # names the file itself
+        text = str(error)
+    except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
+        text = f"{path} cannot be read ({getattr(error, 'strerror', None) or error})"
+    problem = message(" ".join(text.split()), MESSAGE_CHARS) + effect
+    if problem not in problems:  # several sections may read the same file
+        problems.append(problem)
+    return default
+
+
+def _mapping(value: Any) -> Row:
+    if not isinstance(value, dict):
+        raise ValueError("not a mapping")
+    return value
+
+
+def _response_text(response: Any) -> str:
+    """The text of a response, or of the messages of an episode."""
+    try:
+        return response if isinstance(response, str) else transcript(parse_messages(response, "response"))
+    except RlhfError:
+        return str(response)
+
+
+def _prompt_text(prompt: Any) -> str:
+    """A prompt of responses.jsonl, text or messages, without a template."""
+    if not isinstance(prompt, list):
+        return str(prompt)
+    messages = (message if isinstance(message, dict) else {} for message in with_text(prompt))
+    return plain_prompt([Message(str(message.get("role")), str(message.get("content"))) for message in messages])
+
+
+def _by_prompt(rows: Iterable[Row], run_dir: Path) -> Responses:
+    """Evaluations ask in the same order, so the same prompt twice is told apart by its turn."""
+    seen = Counter[tuple[str, tuple[str, ...]]]()
+    responses = {}
+    for row in rows:
+        text = _prompt_text(row.get("prompt"))
+        paths = row_images(row, run_dir)
+        images = tuple(map(image_key, paths))
+        shown = {"response": _response_text(row["response"]), IMAGES: paths}
+        key = (text, seen[text, images], *images)
+        responses[key] = row | shown
+        seen[text, images] += 1
+    return responses
+
+
+def _rows(path: Path, problems: list[str], is_whole: Callable[[Row], bool]) -> list[Row]:
+    """Of a JSONL file; none where there is no such file, as in a run that has just begun."""
+    nothing: tuple[list[Row], list[int]] = [], []
+    rows, damaged = attempt(lambda: read_rows(path, is_whole), nothing, path, problems) if path.is_file() else nothing
+    if damaged:
+        what = "line is" if len(damaged) == 1 else "lines are"
+        problems.append(f"{path}:{damaged[0]} is corrupt; {len(damaged)} {what} skipped")
+    return rows

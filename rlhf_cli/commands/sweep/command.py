@@ -1,0 +1,201 @@
+"""`-m optim.lr=1e-5,3e-5`: a run for every combination of values, and a table of their results."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.commands.sweep.plan import Plan, Run, plan_sweep
+from rlhf_cli.commands.sweep.side_by_side import Task, resources, run_side_by_side
+from rlhf_cli.commands.sweep.table import summary
+from rlhf_cli.commands.sweep.words import combinations, num_parallel
+from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.notices import affecting_result, has_collapsed, stored_notices
+from rlhf_cli.common.wrapping import terminal_width
+from rlhf_cli.distributed.process import requested_stop
+from rlhf_cli.errors import (
+    EXIT_BAD_REQUEST,
+    EXIT_DONE,
+    EXIT_FAILED,
+    ConfigError,
+    ModelError,
+    Problem,
+    RlhfError,
+    message,
+)
+from rlhf_cli.launch import job
+from rlhf_cli.launch.layout import layout
+from rlhf_cli.node.gpus import gpu_names
+from rlhf_cli.options.schema import LaunchConfig
+from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.record import Manifest
+
+
+def run_sweep(stage: str, words: list[str]) -> int:
+    """Check every combination, then run them. A failed run does not stop the others, but a stop signal does.
+
+    Returns 0, 1 if a run failed, or 128 + the signal. Each run gets a row in sweep.jsonl.
+    """
+    at_a_time = num_parallel(words)
+    plan = plan_sweep(stage, words)
+    _for_each_run(plan, at_a_time, partial(_check, plan))
+    is_first_node = layout(_launch(plan.runs[0])).node == 0  # the others run the same command, and write nothing here
+    if is_first_node:
+        for path, record in plan.records.items():
+            write_json(path, record)
+    results: dict[int, dict[str, Any]] = {}
+
+    def finished(index: int, exit_code: int) -> None:
+        run = plan.runs[index]
+        results[index] = _result(run, exit_code)
+        if is_first_node:
+            write_rows(plan.table, [results[index] for index in sorted(results)])
+
+    if at_a_time > 1:
+        tasks = [Task(partial(_run, plan, run), resources(_launch(run), at_a_time)) for run in plan.runs]
+        stop_code = run_side_by_side(tasks, at_a_time, finished)
+    else:
+        stop_code = _run_in_sequence(plan, finished)
+    if stop_code:
+        return stop_code
+    rows = [results[index] for index in sorted(results)]
+    width = terminal_width(sys.stderr)
+    for line in summary(rows, plan.table.parent, width):  # each a message, whose length has a limit
+        tell(line)
+    return EXIT_FAILED if any(row["exit_code"] for row in rows) else EXIT_DONE
+
+
+def preview_sweep(stage: str, words: list[str], preview: Callable[[str, list[str]], int]) -> int:
+    """Apply --dry-run, --cfg or --info to every combination, and start none. Returns the worst exit code."""
+    at_a_time = num_parallel(words)
+    plan = plan_sweep(stage, words)
+
+    def show(run: Run) -> int:
+        # Begins a YAML document, so that the configs of --cfg job can be read back one by one.
+        print("--- #", " ".join(message(plan.title(run)).split()), flush=True)
+        return preview(stage, run.words)
+
+    # As for one run, only a dry run depends on the GPUs of this node.
+    return _for_each_run(plan, at_a_time if preview is job.dry_run else 1, show)
+
+
+def split(words: list[str]) -> list[list[str]]:
+    """Every combination of the swept values, each as the words of one run."""
+    return [combination.words for combination in combinations(words)]
+
+
+def _for_each_run(plan: Plan, at_a_time: int, action: Callable[[Run], int]) -> int:
+    """Apply a check to every run, with as many GPUs visible as the run will have. Returns the worst exit code.
+
+    Raises ConfigError with the problems of all runs, each once. One that only some runs have names those runs.
+    """
+    problems = dict(plan.problems)
+    worst = EXIT_DONE
+    for run in plan.runs:
+        found: list[Problem] = []
+        variables: dict[str, str] = {}
+        with _collecting(found):
+            variables = resources(_launch(run), at_a_time).environment(gpu_names()) if at_a_time > 1 else {}
+        with _collecting(found), _environment(variables):
+            code = action(run)
+            worst = max(worst, 128 - code if code < 0 else code)
+        problems[run.number] = found
+    labels: dict[Problem, list[str]] = {}
+    for number, found in sorted(problems.items()):
+        for problem in dict.fromkeys(found):
+            labels.setdefault(problem, []).append(plan.labels[number - 1])
+    if labels:
+        raise ConfigError([_naming_runs(problem, runs, len(plan.labels)) for problem, runs in labels.items()])
+    return worst
+
+
+def _naming_runs(problem: Problem, labels: list[str], num_runs: int) -> Problem:
+    if len(labels) == num_runs:
+        return problem
+    more = f" and {len(labels) - 1} more" if len(labels) > 1 else ""
+    return Problem(problem.key, f"{problem.message} (in the run {labels[0]}{more})")
+
+
+@contextlib.contextmanager
+def _collecting(problems: list[Problem]) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        problems += error.problems
+    except RlhfError as error:
+        problems.append(Problem("", str(error)))
+
+
+@contextlib.contextmanager
+def _environment(variables: dict[str, str]) -> Iterator[None]:
+    previous = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(previous)
+
+
+def _check(plan: Plan, run: Run) -> int:
+    """Reject an outdated run. A finished one may no longer need its inputs."""
+    job.check_command(job.plan_for(run.composed, run.run_dir))
+    if not plan.has_run_dir and layout(_launch(run)).same_command:
+        raise ConfigError(Problem("run_dir", "is required when several nodes run the same command"))
+    return EXIT_DONE
+
+
+def _launch(run: Run) -> LaunchConfig | None:
+    return getattr(run.composed.config, "launch", None)
+
+
+def _run_in_sequence(plan: Plan, finished: Callable[[int, int], None]) -> int:
+    """Returns 128 + the signal that stopped a run, or 0."""
+    for index, run in enumerate(plan.runs):
+        was_finished = _is_finished(run)
+        code = _run(plan, run)
+        finished(index, code)
+        if code > 128:
+            return code
+        if code == EXIT_DONE and not was_finished and (signum := requested_stop(run.run_dir)):
+            return 128 + signum  # it came after the run's last step
+    return 0
+
+
+def _run(plan: Plan, run: Run) -> int:
+    gpus = os.environ.get("CUDA_VISIBLE_DEVICES")
+    tell(plan.title(run) + (f" (CUDA_VISIBLE_DEVICES={gpus})" if gpus else ""))
+    try:
+        return job.run_composed(run.composed, run.run_dir).exit_code
+    except RlhfError as error:
+        tell(f"error: {error}")
+        return error.exit_code
+
+
+def _is_finished(run: Run) -> bool:
+    return _manifest(run.run_dir).get("status") == "complete"
+
+
+def _manifest(run_dir: Path) -> Manifest:
+    """A corrupt manifest is for its run to report, and must not end the sweep."""
+    try:
+        return read_manifest(run_dir)
+    except ModelError:
+        return {}
+
+
+def _result(run: Run, exit_code: int) -> dict[str, Any]:
+    """A row of sweep.jsonl. A rejected run has no metrics: those in its directory belong to another config."""
+    manifest = {} if exit_code == EXIT_BAD_REQUEST else _manifest(run.run_dir)
+    metrics = manifest.get("metrics") or {}
+    numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
+    codes = list(dict.fromkeys(notice.name for notice in affecting_result(stored_notices(manifest))))
+    row = {"run": run.label, "run_dir": str(run.run_dir), "exit_code": exit_code, "metrics": numbers, "notices": codes}
+    return row | {"collapsed": has_collapsed(manifest)}

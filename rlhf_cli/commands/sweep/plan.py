@@ -1,0 +1,134 @@
+"""The runs of a sweep before any of them starts: their command lines, directories and composed configs."""
+
+from __future__ import annotations
+
+import os
+from datetime import datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from hydra.core.override_parser.types import Quote, QuotedString
+
+from rlhf_cli.commands.sweep.dirs import name_runs
+from rlhf_cli.commands.sweep.words import Combination, combinations
+from rlhf_cli.common.notices import notify
+from rlhf_cli.config.compose import Composed, compose_stage
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.launch.places import require_common_run_dir
+from rlhf_cli.options.schema import STAGES, RlConfig
+from rlhf_cli.store.policies import SWEEP_NAMES, SWEEP_TABLE
+from rlhf_cli.store.runs.directory import default_run_dir
+
+
+class Run(NamedTuple):
+    """number: its place in the sweep, from 1; words: its command line, which ends with its run_dir."""
+
+    number: int
+    label: str
+    words: list[str]
+    run_dir: Path
+    composed: Composed
+
+
+class Plan(NamedTuple):
+    """A sweep that is composed but not checked.
+
+    Attributes:
+        labels: Of all runs.
+        runs: Those whose config can be composed.
+        problems: Why the others cannot, by the run's number.
+        table: The file for the results.
+        records: The files of `sweep_dirs` to write before the first run, with their content.
+        has_run_dir: Whether the config of every run names a directory.
+    """
+
+    labels: list[str]
+    runs: list[Run]
+    problems: dict[int, list[Problem]]
+    table: Path
+    records: dict[Path, dict[str, str]]
+    has_run_dir: bool
+
+    def title(self, run: Run) -> str:
+        return f"sweep {run.number}/{len(self.labels)}: {run.label}"
+
+
+def plan_sweep(stage: str, words: list[str]) -> Plan:
+    """Compose every run, first to learn its run_dir and then in its own directory. Nothing is written."""
+    runs = dict(enumerate(combinations(words), start=1))
+    problems: dict[int, list[Problem]] = {}
+    now = datetime.now()  # one time for ${now:...} in all runs, as in Hydra
+    default = default_run_dir(stage, "sweep")
+    bases: dict[int, Path] = {}
+    for number, run in runs.items():
+        try:
+            composed = compose_stage(stage, run.words, now=now, resumes=False)
+            if named := composed.config.run_dir:
+                require_common_run_dir(composed)
+        except ConfigError as error:
+            problems[number] = error.problems
+        else:
+            bases[number] = _literal_base(run.words) or (Path(named).expanduser() if named else default)
+    directories, records = _directories(stage, runs, bases, default)
+    planned = []
+    for number, where in sorted(directories.items()):
+        run_words = [*runs[number].words, _run_dir_word(where)]
+        try:
+            composed = compose_stage(stage, run_words, where, now=now)
+        except ConfigError as error:
+            problems[number] = error.problems
+        else:
+            planned.append(Run(number, runs[number].label, run_words, where, composed))
+    _note_equal_runs(planned)
+    configs = [run.composed.config for run in planned if not (run.composed.problems or run.composed.unmet)]
+    if any(isinstance(config, RlConfig) and config.selection and not config.has_held_out for config in configs):
+        notify("sweep", "no prompts are held out, so the settings cannot be ranked; set data.num_held_out=128")
+    first = next(iter(bases.values()), default)
+    table = (first if len(set(bases.values())) == 1 else first.parent) / SWEEP_TABLE
+    labels = [run.label for run in runs.values()]
+    return Plan(labels, planned, problems, table, records, default not in bases.values())
+
+
+def _directories(
+    stage: str, runs: dict[int, Combination], bases: dict[int, Path], default: Path
+) -> tuple[dict[int, Path], dict[Path, dict[str, str]]]:
+    """Runs with the same run_dir get subdirectories of it. One whose run_dir differs from all others uses it as is."""
+    groups: dict[str, list[int]] = {}
+    for number, base in bases.items():
+        groups.setdefault(os.path.realpath(base), []).append(number)
+    directories: dict[int, Path] = {}
+    records: dict[Path, dict[str, str]] = {}
+    for numbers in groups.values():
+        base = bases[numbers[0]]
+        if len(numbers) == 1 and len(runs) > 1 and base != default and not (base / SWEEP_NAMES).exists():
+            directories[numbers[0]] = base
+        else:
+            if (base / "config.yaml").is_file():
+                notify(
+                    "sweep", f"{base} holds a run, which hides the sweep's runs from reports; consider another run_dir"
+                )
+            named, records[base / SWEEP_NAMES] = name_runs(STAGES[stage], base, [runs[number] for number in numbers])
+            directories |= zip(numbers, named, strict=True)
+    return directories, records
+
+
+def _literal_base(words: list[str]) -> Path | None:
+    """The directory of a sweep that release 0.4.0 or earlier started: it did not expand `~` or `${...}` in run_dir."""
+    typed = [word.removeprefix("run_dir=") for word in words if word.startswith("run_dir=")]
+    if typed and (typed[-1].startswith("~") or "${" in typed[-1]) and os.path.isfile(f"{typed[-1]}/{SWEEP_TABLE}"):
+        return Path(typed[-1]).absolute()
+    return None
+
+
+def _run_dir_word(run_dir: Path) -> str:
+    text = str(run_dir).replace("${", r"\${")
+    return f"++run_dir={QuotedString(text, Quote.single).with_quotes()}"
+
+
+def _note_equal_runs(runs: list[Run]) -> None:
+    """A swept value that something else overrides would look like one without an effect."""
+    seen: dict[str, Run] = {}
+    for run in runs:
+        first = seen.setdefault(repr(run.composed.values | {"run_dir": None}), run)
+        if first is not run and not run.composed.problems:
+            notify("sweep", f"runs {first.number} ({first.label}) and {run.number} ({run.label}) have the same config")

@@ -1,3 +1,0 @@
-"""`rlhf check-gpu`: short runs of random models on this node, which measure its speed and check its results."""
-
-from rlhf_cli.gpu_check.command import main as main

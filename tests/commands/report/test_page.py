@@ -1,0 +1,259 @@
+"""What a reader of the report sees: the model to use, a chart for each reward, and runs that a click hides."""
+
+import math
+
+import pytest
+
+from rlhf_cli.commands.report.comparison import comparison_blocks
+from rlhf_cli.commands.report.curves import chart_groups
+from rlhf_cli.commands.report.legend import Legend
+from rlhf_cli.commands.report.page import render
+from rlhf_cli.commands.report.ranking import labeled_settings, rank_settings
+from rlhf_cli.commands.report.runs import find_runs, read_runs
+from rlhf_cli.common.files import write_rows
+from tests.support.chromium import chromium
+from tests.support.report_cases import RM, SFT, make_run, parsed
+
+BEFORE = [5.0, -5.0, 9.0, -9.0]
+SMALL = [0.1, 0.2, 0.3, 0.2]
+LARGE = [1.0, 1.2, 1.3, 1.3]  # 1.2 ± 0.0707, and t = 3.18 for four prompts
+OTHER_REWARD = {"sources": [{"type": "function", "function": "brief"}]}
+MARKUP = """</div></title>"'><i class=planted></i><script>document.title = 1</script>"""
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def trained(place, gains, delivered=4, more=None, logged=None, text="", **options):
+    """A PPO run that was evaluated after 0, 2 and 4 iterations. Its other trained policy has lost 1 on each prompt."""
+    lines = [
+        {"step": step, "eval_reward": step + 1.0, "eval_reward_stderr": 0.5} | (logged or {}) for step in (0, 2, 4)
+    ]
+    manifest = {"metrics": {"iterations": 4, "best_iteration": delivered}} | (more or {})
+    run = make_run(place, "ppo", lines, manifest=manifest, **options)
+    (run / "model").mkdir()
+    for step, added in ({2: [-1] * 4, 4: [-1] * 4} | {delivered: gains, 0: [0] * 4}).items():
+        rows = [
+            {"prompt": f"p{i}{text}", "response": f"{i} after {step}{text}" if i else "same", "score": BEFORE[i] + gain}
+            for i, gain in enumerate(added)
+        ]
+        write_rows(run / "samples" / f"eval_{step:08d}.jsonl", rows[::-1] if step == 0 else rows)
+    return run
+
+
+def words(element):
+    return " ".join("".join(element.itertext()).split())
+
+
+def first_screen(root, monkeypatch):
+    monkeypatch.setattr("rlhf_cli.commands.report.page.as_svg", lambda *arguments: "")  # charts are slow
+    section = next(parsed(render(read_runs(find_runs([root])))).iter("section"))
+    assert section.get("id") == "recommendation"
+    return section
+
+
+def advice(section):
+    return [words(heading) for heading in section.iter("h2")]
+
+
+def exchanges(section):
+    return [words(element) for element in section.iter("div") if "text" in element.get("class", "").split()]
+
+
+def test_the_best_model_comes_first_with_its_own_responses(tmp_path, monkeypatch):
+    trained(tmp_path / "slow", SMALL, optim={"lr": 0.1})
+    trained(tmp_path / "fast", LARGE, delivered=2, optim={"lr": 0.2})
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == ["Use fast/model"]
+    assert "+1.200 (0.975 to 1.425) in held-out reward over start" in words(section)
+    assert "iteration 2 of 4" in words(section)
+    assert exchanges(section) == ["p1", "1 after 0", "1 after 2", "p2", "2 after 0", "2 after 2"]
+
+
+def test_no_model_is_recommended_across_rewards(tmp_path, monkeypatch):
+    trained(tmp_path / "a", SMALL)
+    trained(tmp_path / "b", LARGE, reward=OTHER_REWARD)
+    section = first_screen(tmp_path, monkeypatch)
+    assert words(section).startswith("No model is best overall. Groups A and B are not ranked against each other")
+    assert advice(section) == ["Use a/model", "Use b/model"]
+    assert [words(card[0]) for card in section.iter("article")] == [
+        "Group A: a; reward: rm",
+        "Group B: b; reward: brief",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("gains", "options", "expected"),
+    [
+        ([1, -1, 1, -0.9], {}, "No clear gain; the best candidate is a/model"),
+        ([-1, -1, -2, -1], {}, "Keep the initial model, start"),
+        (LARGE, {"delivered": 0}, "Keep the initial model, start"),
+        ([-1] * 4, {"ppo": {"continue_from": "parent"}}, "Keep the initial model, parent"),
+        (LARGE, {"more": {"selection": {"collapsed": True}}}, "Training collapsed or failed; check a/model"),
+    ],
+)
+def test_only_a_clear_and_stable_gain_is_recommended(gains, options, expected, tmp_path, monkeypatch):
+    trained(tmp_path / "a", gains, **options)
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == [expected]
+    assert bool(exchanges(section)) == expected.endswith("a/model")
+
+
+def test_the_best_seed_is_named_with_the_gain_of_all_seeds(tmp_path, monkeypatch):
+    trained(tmp_path / "a", [0.9] * 4, train={"seed": 0})
+    trained(tmp_path / "b", [1.1] * 4, train={"seed": 1})
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section)[0].endswith(" b/model")
+    assert "+1.000 (" in words(section)
+    assert "at +1.100" in words(section)
+
+
+def test_a_seed_without_weights_or_with_a_collapse_is_passed_over(tmp_path, monkeypatch):
+    trained(tmp_path / "a", [1.0] * 4, train={"seed": 0})
+    (trained(tmp_path / "b", [1.1] * 4, train={"seed": 1}) / "model").rmdir()
+    assert advice(first_screen(tmp_path, monkeypatch))[0].endswith(" a/model")
+    trained(tmp_path / "c", [1.2] * 4, train={"seed": 2}, more={"selection": {"collapsed": True}})
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section)[0].endswith(" a/model")
+    assert "collapsed or failed: c." in words(section)
+
+
+def test_a_run_that_optimizes_no_reward_is_not_judged_by_its_gain(tmp_path, monkeypatch):
+    trained(tmp_path / "a", [0] * 4, reward={"sources": [{"type": "function", "function": "brief", "weight": 0}]})
+    assert advice(first_screen(tmp_path, monkeypatch)) == ["The final model is a/model"]
+
+
+def test_the_first_screen_names_the_limits_of_its_evidence(tmp_path, monkeypatch):
+    trained(tmp_path / "a", LARGE[:3])
+    trained(tmp_path / "b", LARGE, more={"status": "interrupted"}, optim={"lr": 0.1})
+    text = words(first_screen(tmp_path, monkeypatch))
+    assert "Not finished: b (interrupted)." in text
+    assert "on 3 held-out prompts" in text
+    assert "the training reward (rm)" in text
+
+
+def test_a_loss_does_not_condemn_an_average_that_was_not_evaluated(tmp_path, monkeypatch):
+    trained(tmp_path / "a", [-1] * 4, ppo={"ema": 0.9})
+    assert "average that was not evaluated" in words(first_screen(tmp_path, monkeypatch))
+
+
+def test_the_recommended_weights_are_those_that_were_evaluated(tmp_path, monkeypatch):
+    run = trained(tmp_path / "a", LARGE, ppo={"ema": 0.9})
+    (run / "model").rmdir()
+    assert "no longer there" in words(first_screen(tmp_path, monkeypatch))
+    (run / "last_policy").mkdir()
+    assert advice(first_screen(tmp_path, monkeypatch)) == ["Use a/last_policy"]
+
+
+def test_responses_of_another_iteration_do_not_replace_missing_ones(tmp_path, monkeypatch):
+    run = trained(tmp_path / "a", LARGE, delivered=2)
+    (run / "samples" / "eval_00000002.jsonl").unlink()
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == ["The final model is a/model"]
+    assert exchanges(section) == []
+
+
+def test_without_gains_only_the_end_of_a_chain_is_named(tmp_path, monkeypatch):
+    lines = [{"step": 0, "eval_loss": 4.5}, *SFT]
+    base = make_run(tmp_path / "base", "sft", lines)
+    sft = make_run(tmp_path / "sft", "sft", lines, {"policy": base}, {"metrics": {"steps": 10}})
+    make_run(tmp_path / "rm", "rm", RM, {"policy": sft}, {"reward": {"type": "pairs"}})
+    make_run(tmp_path / "unfinished", "dpo", [], {"policy": sft}, {"status": "failed"})
+    for step in (0, 10):
+        write_rows(sft / "samples" / f"step_{step:08d}.jsonl", [{"prompt": "p", "response": f"of {step}"}])
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == ["The final model is sft/model"]
+    assert "held-out loss 4.5000 → 3.7500" in words(section)
+    assert exchanges(section) == ["p", "of 0", "of 10"]
+
+    make_run(tmp_path / "rival", "sft", lines, {"policy": base})
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == []
+    assert "Not compared: rival, sft." in words(section)
+
+
+def test_gains_are_drawn_with_their_intervals_and_by_reward(tmp_path):
+    trained(tmp_path / "a", LARGE)
+    trained(tmp_path / "b", SMALL, more={"status": "running"}, optim={"lr": 0.1})
+    trained(tmp_path / "c", SMALL, reward=OTHER_REWARD)
+    trained(tmp_path / "edited", SMALL, more={"code_changes": [{"path": "reward.py", "step": 2}]})
+    runs = read_runs(find_runs([tmp_path]))
+    blocks = comparison_blocks(rank_settings(labeled_settings(runs)), runs, Legend(runs))
+    drawn = {block.heading: [[curve.name for curve in chart.curves] for chart in block.charts] for block in blocks}
+    assert drawn == {"Group A": [["a", "b"]], "Group B": [["c"]], "Not ranked": []}
+    half_width = 3.182 * math.sqrt((0.04 + 0 + 0.01 + 0.01) / 3 / 4)
+    assert blocks[0].charts[0].curves[0].points == [
+        (0, 0, 0),
+        (2, -1, 0),
+        pytest.approx((4, 1.2, half_width), rel=0.01),
+    ]
+
+
+def test_different_rewards_share_no_axis(tmp_path):
+    logged = {"eval_kl": 1.0, "reward/rm": 1.0, "reward/gold": 2.0}
+    for name, weight, path in (("a", 1, "rm"), ("b", 5, "rm"), ("c", 1, "other")):
+        sources = [{"name": "rm", "path": path, "weight": weight}, {"name": "gold", "path": "gold", "weight": 0}]
+        trained(tmp_path / name, SMALL, logged=logged, reward={"sources": sources}, eval={"select_by": "gold"})
+    runs = read_runs(find_runs([tmp_path]))
+    (group,) = chart_groups(runs, Legend(runs))
+    drawn = {chart.title: "".join(curve.name for curve in chart.curves) for chart in group.charts}
+    assert {title: names for title, names in drawn.items() if "over time" not in title} == {
+        "Reward (a)": "a",
+        "Reward (b)": "b",
+        "Reward (c)": "c",
+        "KL to the reference": "abc",
+        "Reward source: gold": "abc",
+        "Reward source: rm (a, b)": "ab",
+        "Reward source: rm (c)": "c",
+    }
+
+
+def test_the_rewards_of_different_agents_share_no_axis(tmp_path):
+    for name in "ab":
+        trained(tmp_path / name, SMALL, reward={"sources": []}, environment={"agent": f"agents.py:{name}"})
+    runs = read_runs(find_runs([tmp_path]))
+    (group,) = chart_groups(runs, Legend(runs))
+    assert [chart.title for chart in group.charts][:2] == ["Reward (a)", "Reward (b)"]
+
+
+def test_empty_columns_are_dropped_and_details_are_folded(tmp_path):
+    make_run(tmp_path / "rm", "rm", RM)
+    page = parsed(render(read_runs([tmp_path / "rm"])))
+    head = page.find(".//section[@id='results']//thead/tr")
+    assert [cell.text for cell in head] == ["run", "stage", "steps", "training loss", "accuracy"]
+    folded = [section.get("id") for section in page.iterfind(".//main/section[details]") if not section[0].get("open")]
+    assert folded == ["time", "settings", "provenance"]
+
+
+def test_a_click_hides_a_run_in_a_browser(tmp_path):
+    """Everything that is drawn in the run's color goes with it: lines, bands, error bars and alarms."""
+    logged = {"alarm/kl_budget": 1.0}
+    trained(tmp_path / "a", LARGE, logged=logged, text=MARKUP, optim={"lr": 0.1})
+    trained(tmp_path / "<b>", SMALL, logged=logged, text=MARKUP, optim={"lr": 0.2})
+    (tmp_path / "report.html").write_text(render(read_runs([tmp_path / "a", tmp_path / "<b>"])), encoding="utf-8")
+    shown = """return [...document.querySelectorAll(arguments[0])].filter(element => {
+        for (let each = element; each; each = each.parentElement)
+            if (getComputedStyle(each).display == "none" && each.tagName != "defs") return false;
+        return true;
+    }).map(element => element.textContent)"""
+    with chromium() as driver:
+
+        def seen():
+            marks = [len(driver.execute_script(shown, f"figure svg [style*='--s{slot}']")) for slot in (0, 1)]
+            labels = driver.find_elements("css selector", "#runs label")
+            struck = [label.value_of_css_property("text-decoration-line") != "none" for label in labels]
+            return marks, driver.execute_script(shown, "#results tbody th"), struck
+
+        driver.get((tmp_path / "report.html").as_uri())
+        assert driver.find_elements("css selector", ".planted, script, b") == []
+        assert driver.find_element("css selector", "#recommendation .prompt").text == f"p1{MARKUP}"
+        marks, rows, struck = seen()
+        assert min(marks) > 0
+        assert (rows, struck) == (["a", "<b>"], [False, False])
+        label = driver.find_elements("css selector", "#runs label")[1]
+        label.click()
+        assert seen() == ([marks[0], 0], ["a"], [False, True])
+        label.click()
+        assert seen() == (marks, rows, struck)
