@@ -25,7 +25,7 @@ from rlhf_cli.config.recipes import conf_dir, default_choices, default_values, g
 from rlhf_cli.options.automatic.descriptions import automatic_value, composed_default
 from rlhf_cli.options.automatic.facts import IS_GRPO, IS_MEASURED, PARENT
 from rlhf_cli.options.automatic.models import MEMORY_OPTIONS
-from rlhf_cli.options.automatic.rule import Phase, Rule
+from rlhf_cli.options.automatic.rule import AutomaticRule, Phase
 from rlhf_cli.options.automatic.table import MODES, RULES
 from rlhf_cli.options.schema import STAGES, ChatConfig, StageInfo, flatten, known_keys
 from rlhf_cli.options.schema.options import describe_type, fixed_choices, item_class, takes_function
@@ -161,7 +161,7 @@ def automatic_sections() -> Iterator[str]:
     yield f"### Where auto is not a single value\n\n{table(['options', 'what auto means'], rows)}"
 
 
-def inputs_of(rule: Rule) -> str:
+def inputs_of(rule: AutomaticRule) -> str:
     """What a rule measures, and then the options that it reads. A fact that follows from options is shown as those."""
     measured = []
     keys = []

@@ -6,7 +6,7 @@ from rlhf_cli.options.automatic import facts
 from rlhf_cli.options.automatic.lengths import Trials
 from rlhf_cli.options.automatic.models import CriticStart
 from rlhf_cli.options.automatic.resolver import Resolver
-from rlhf_cli.options.automatic.rule import Choice, Phase
+from rlhf_cli.options.automatic.rule import ChosenValues, Phase
 
 RUN_PHASES = [phase for phase in Phase if phase is not Phase.CONFIG]
 
@@ -25,7 +25,7 @@ def invented_facts(changes=None):
         facts.LONGEST_ROW: 700,
         facts.NUM_RANKS: 1,
         facts.DEVICE_DTYPE: "bf16",
-        facts.MEMORY_PLAN: Choice({"deepspeed": "zero2"}, "it fits"),
+        facts.MEMORY_PLAN: ChosenValues({"deepspeed": "zero2"}, "it fits"),
         facts.TRIALS: Trials(lambda limit: [sample] * 32, 100),
         facts.REWARD_STD: 4.0,
         facts.SOURCE_WEIGHTS: {"model": 1.0, "math": 1.0},

@@ -14,7 +14,7 @@ from rlhf_cli.commands.report.chain import ChainBox
 from rlhf_cli.commands.report.curves import list_names
 from rlhf_cli.commands.report.outdated import Outdated, shown_path
 from rlhf_cli.commands.report.ranking import RankedGroup, Ranking, Setting, describe_differences, is_positive
-from rlhf_cli.commands.report.responses import Comparison, before_and_after
+from rlhf_cli.commands.report.responses import ResponseTable, before_and_after
 from rlhf_cli.commands.report.results import key_change
 from rlhf_cli.commands.report.runs import RunRecord
 from rlhf_cli.common.notices import affecting_result, stored_notices
@@ -41,7 +41,7 @@ class Recommendation(NamedTuple):
     model: str
     result: str
     remarks: list[str]
-    responses: Comparison | None = None
+    responses: ResponseTable | None = None
     is_clear: bool = False
 
 

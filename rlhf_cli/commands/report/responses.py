@@ -14,7 +14,7 @@ NUM_PROMPTS, NUM_ALONE = 6, 3  # shown of runs that answer the same prompts, and
 NUM_BEFORE_AND_AFTER = 2
 
 
-class Comparison(NamedTuple):
+class ResponseTable(NamedTuple):
     """Responses of several runs to the same prompts, side by side.
 
     Attributes:
@@ -32,7 +32,7 @@ class Comparison(NamedTuple):
         return next((responses[prompt]["images"] for responses in self.columns.values() if prompt in responses), [])
 
 
-def compare_responses(runs: Sequence[RunRecord]) -> list[Comparison]:
+def compare_responses(runs: Sequence[RunRecord]) -> list[ResponseTable]:
     """Each run in one comparison at least, prompts that many runs answer first."""
     newest = {run.name: run.samples[-1][1] for run in runs}
     answered: dict[tuple[str, ...], list[Prompt]] = {}  # prompts by the runs that answer them
@@ -46,11 +46,11 @@ def compare_responses(runs: Sequence[RunRecord]) -> list[Comparison]:
             columns = _columns([run for run in runs if run.name in names], chosen)
             shown = chosen if len(columns) > 1 else chosen[:NUM_ALONE]
             owners = {_newest_title(run): run.name for run in runs if run.name in names}
-            comparisons.append(Comparison(list(names), shown, columns, owners))
+            comparisons.append(ResponseTable(list(names), shown, columns, owners))
     return comparisons
 
 
-def before_and_after(run: RunRecord) -> Comparison | None:
+def before_and_after(run: RunRecord) -> ResponseTable | None:
     """The first responses that training changed; None without those of both the initial and the delivered model."""
     step = run.delivered if run.is_rl else int(run.final_metrics.get("best_step", run.final_metrics.get("steps", 0)))
     samples = dict(run.samples)
@@ -62,17 +62,17 @@ def before_and_after(run: RunRecord) -> Comparison | None:
         prompt for prompt in after if prompt in before and before[prompt]["response"] != after[prompt]["response"]
     ]
     columns = {"before": before, f"after {'iteration' if run.is_rl else 'step'} {step}": after}
-    return Comparison([run.name], changed[:NUM_BEFORE_AND_AFTER], columns)
+    return ResponseTable([run.name], changed[:NUM_BEFORE_AND_AFTER], columns)
 
 
-def answers(runs: Sequence[RunRecord]) -> list[Comparison]:
+def answers(runs: Sequence[RunRecord]) -> list[ResponseTable]:
     """Of each run of generate and evaluate what its policies have answered."""
     found = []
     for run in runs:
         if run.answers:
             names = short_names([Path(policy) for policy in run.answers])
             columns = dict(zip(names, run.answers.values(), strict=True))
-            found.append(Comparison([run.name], _spread(list(next(iter(run.answers.values())))), columns))
+            found.append(ResponseTable([run.name], _spread(list(next(iter(run.answers.values())))), columns))
     return found
 
 

@@ -36,7 +36,7 @@ class Combination(NamedTuple):
         return masked(" ".join(self.varying))
 
 
-class Choice(NamedTuple):
+class SweepWord(NamedTuple):
     """word: for the run's command line; name: for its label and directory, or None if the word is not swept."""
 
     word: str
@@ -59,7 +59,7 @@ def num_parallel(words: list[str]) -> int:
 def combinations(words: list[str]) -> list[Combination]:
     """Every combination of the swept values. The words keep their order, because later ones override earlier ones."""
     words = [word for word in words if not _is_for_sweep(word)]
-    axes: list[list[Choice]] = []
+    axes: list[list[SweepWord]] = []
     problems: list[Problem] = []
     for index, word in enumerate(words):
         try:
@@ -96,16 +96,16 @@ def _replaces(later: str, earlier: str) -> bool:
     return key == later_key != "conf" and not any(re.match(r"(choice\()?\{", value) for value in (text, later_text))
 
 
-def _choices(word: str) -> list[Choice]:
+def _choices(word: str) -> list[SweepWord]:
     """The values of one word. What is not a sweep stays as typed, and is checked when the config is composed."""
     key, _, text = word.partition("=")
     if key.startswith("-") or (key == "conf" and os.path.isfile(os.path.expanduser(text))):
-        return [Choice(word)]
+        return [SweepWord(word)]
     override = _parsed(text)
     if override is None and (key == "conf" or _lists_paths(text)):
         override = _parsed(quote_paths(text))
     if override is None or not override.is_sweep_override():
-        return [Choice(word)]
+        return [SweepWord(word)]
     name = key.lstrip("+")
     try:
         printed = list(override.sweep_string_iterator())
@@ -117,7 +117,7 @@ def _choices(word: str) -> list[Choice]:
     if key == "conf":  # a file name, which is not read in Hydra's grammar
         typed = [_unquoted(value) for value in typed]
         printed = typed
-    return [Choice(f"{key}={value}", f"{name}={shown}") for value, shown in zip(typed, printed, strict=True)]
+    return [SweepWord(f"{key}={value}", f"{name}={shown}") for value, shown in zip(typed, printed, strict=True)]
 
 
 def _parsed(text: str) -> Override | None:

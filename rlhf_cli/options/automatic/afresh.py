@@ -10,7 +10,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.automatic.facts import CRITIC, IS_MEASURED
 from rlhf_cli.options.automatic.models import CriticStart
 from rlhf_cli.options.automatic.resolver import Record
-from rlhf_cli.options.automatic.rule import Fact, Facts, Inputs, NotMeasured, Rule, is_automatic
+from rlhf_cli.options.automatic.rule import AutomaticRule, Fact, Facts, Inputs, NotMeasured, is_automatic
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema.edits import with_values
 from rlhf_cli.options.schema.options import Unset
@@ -43,7 +43,7 @@ def resolve_afresh(requested: Any, record: Record) -> dict[str, Any]:
     return {key: value for key, value in values.items() if key not in unknown}
 
 
-def _facts(rule: Rule, requested: Any, record: Record) -> Facts:
+def _facts(rule: AutomaticRule, requested: Any, record: Record) -> Facts:
     def read(fact: Fact) -> Any:
         if fact == IS_MEASURED:
             return isinstance(requested.generation.max_new_tokens, Unset)

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rlhf_cli.options.automatic.models import MEMORY
-from rlhf_cli.options.automatic.rule import Choice, is_automatic
+from rlhf_cli.options.automatic.rule import ChosenValues, is_automatic
 
-Lines = dict[str, Choice]  # by the name of the rule, in the order of the table
+Lines = dict[str, ChosenValues]  # by the name of the rule, in the order of the table
 WIDTH = 80
 REASON_COLUMN = 34
 # A run prints the lines with these options, and its memory plan. The other lines go to its log.
@@ -93,6 +93,6 @@ def to_json(lines: Lines) -> list[dict[str, Any]]:
 def from_json(stored: Any) -> Lines:
     """Read stored lines. Releases up to 0.6.0 have none, and no run depends on a damaged one."""
     try:
-        return {line["rule"]: Choice(dict(line["values"]), str(line["reason"])) for line in stored}
+        return {line["rule"]: ChosenValues(dict(line["values"]), str(line["reason"])) for line in stored}
     except (TypeError, KeyError, ValueError):
         return {}

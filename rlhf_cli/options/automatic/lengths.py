@@ -23,7 +23,7 @@ from rlhf_cli.options.automatic.facts import (
     TEMPLATE,
     TRIALS,
 )
-from rlhf_cli.options.automatic.rule import GENERATING, SUPERVISED, Choice, Inputs, Phase, Rule
+from rlhf_cli.options.automatic.rule import GENERATING, SUPERVISED, AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schema.data import DEFAULT_WINDOW, MAX_PROMPT_LENGTH, MAX_RESPONSE_LENGTH, MAX_SEQUENCE_LENGTH
 from rlhf_cli.options.schema.options import known_length
 
@@ -67,27 +67,27 @@ class Trials:
         return 2 * sum(sample.text.lstrip().startswith("<think>") for sample in self._samples) > len(self._samples)
 
 
-def choose_sequence_limit(inputs: Inputs) -> Choice:
+def choose_sequence_limit(inputs: Inputs) -> ChosenValues:
     reason = f"the model's context length, up to {MAX_SEQUENCE_LENGTH}"
-    return Choice({SEQUENCE: min(MAX_SEQUENCE_LENGTH, inputs[CONTEXT])}, reason)
+    return ChosenValues({SEQUENCE: min(MAX_SEQUENCE_LENGTH, inputs[CONTEXT])}, reason)
 
 
-def restate_window(inputs: Inputs) -> Choice:
+def restate_window(inputs: Inputs) -> ChosenValues:
     """A typed number is also the length of packed sequences and of windows of text, so the upper limit would differ."""
     length = min(inputs[SEQUENCE], max(DEFAULT_WINDOW, inputs[LONGEST_ROW]))
-    return Choice(
+    return ChosenValues(
         {SEQUENCE: length}, f"the longest row has {inputs[LONGEST_ROW]} tokens, of {inputs[SEQUENCE]} allowed"
     )
 
 
-def share_context(inputs: Inputs) -> Choice:
+def share_context(inputs: Inputs) -> ChosenValues:
     context = inputs[CONTEXT]
     response = _most_response_tokens(inputs, context) if inputs.is_unset(RESPONSE) else inputs[RESPONSE]
     prompt = known_length(inputs[PROMPT], min(MAX_PROMPT_LENGTH, context - response))
     if min(prompt, response) < 1:
         key, length, other = (RESPONSE, response, "prompt") if prompt < 1 else (PROMPT, prompt, "response")
         raise ConfigError(Problem(key, f"{length} leaves no room for a {other} in the model's context of {context}"))
-    return Choice({PROMPT: prompt, RESPONSE: response}, "prompt and response share the model's context length")
+    return ChosenValues({PROMPT: prompt, RESPONSE: response}, "prompt and response share the model's context length")
 
 
 def _most_response_tokens(inputs: Inputs, context: int) -> int:
@@ -102,7 +102,7 @@ def _most_response_tokens(inputs: Inputs, context: int) -> int:
     return max(least, min(MAX_RESPONSE_LENGTH, context - known_length(inputs[PROMPT], context - context // 4)))
 
 
-def measure_response_limit(inputs: Inputs) -> Choice | None:
+def measure_response_limit(inputs: Inputs) -> ChosenValues | None:
     """Episodes keep the upper limit, since the results of tools count towards it."""
     upper = inputs[RESPONSE]
     if not inputs[IS_MEASURED] or upper <= SHORT_LIMIT or inputs[LENGTH_SAMPLER] or inputs[HAS_EPISODES]:
@@ -115,7 +115,7 @@ def measure_response_limit(inputs: Inputs) -> Choice | None:
         if limit > SHORT_LIMIT or is_plain_text:
             break
     reason = "the initial policy reasons" if trials.is_reasoning else _ending(lengths, min(limit, trial_limit))
-    return Choice(inputs.unset_values(PROMPT) | {RESPONSE: int(limit)}, reason)
+    return ChosenValues(inputs.unset_values(PROMPT) | {RESPONSE: int(limit)}, reason)
 
 
 def limit_for(lengths: Sequence[float], upper: int, is_plain_text: bool) -> int:
@@ -132,30 +132,30 @@ def limit_for(lengths: Sequence[float], upper: int, is_plain_text: bool) -> int:
     return upper if ended > 0.25 and not is_plain_text else SHORT_LIMIT
 
 
-def choose_missing_eos(option: str, inputs: Inputs) -> Choice:
+def choose_missing_eos(option: str, inputs: Inputs) -> ChosenValues:
     if not inputs[HAS_LEARNED_REWARD]:
-        return Choice({option: "none"}, "no learned reward is trained on")
+        return ChosenValues({option: "none"}, "no learned reward is trained on")
     if inputs[LENGTH_SAMPLER] or inputs[OVERLONG_TOKENS]:
-        return Choice({option: "none"}, "lengths are sampled or penalized")
+        return ChosenValues({option: "none"}, "lengths are sampled or penalized")
     if inputs[HAS_EPISODES]:
-        return Choice({option: "none"}, "an episode may be meant to use all of its turns")
+        return ChosenValues({option: "none"}, "an episode may be meant to use all of its turns")
     limit = inputs[RESPONSE]
     lengths = inputs[TRIALS].lengths(limit)
     most_end = sum(map(math.isfinite, lengths)) >= MIN_ENDED * len(lengths)
-    return Choice({option: "last" if most_end else "none"}, _ending(lengths, limit))
+    return ChosenValues({option: "last" if most_end else "none"}, _ending(lengths, limit))
 
 
 def _ending(lengths: Sequence[float], limit: int) -> str:
     return f"{sum(length <= limit for length in lengths)} of {len(lengths)} first responses end within {limit} tokens"
 
 
-def choose_truncation_alarm(option: str, inputs: Inputs) -> Choice:
+def choose_truncation_alarm(option: str, inputs: Inputs) -> ChosenValues:
     if inputs[TEMPLATE] == "none":
-        return Choice({option: 0.95}, "plain text may run to the limit")
-    return Choice({option: float(inputs[option])}, "responses in a chat should end")
+        return ChosenValues({option: 0.95}, "plain text may run to the limit")
+    return ChosenValues({option: float(inputs[option])}, "responses in a chat should end")
 
 
-SEQUENCE_LIMIT = Rule(
+SEQUENCE_LIMIT = AutomaticRule(
     "sequence_limit",
     SUPERVISED,
     Phase.START,
@@ -164,7 +164,7 @@ SEQUENCE_LIMIT = Rule(
     choose=choose_sequence_limit,
     stored_in="lengths",
 )
-WINDOW = Rule(
+WINDOW = AutomaticRule(
     "window",
     "sft",
     Phase.DATA,
@@ -174,7 +174,7 @@ WINDOW = Rule(
     stored_in=None,
     restates=True,
 )
-CONTEXT_SHARES = Rule(
+CONTEXT_SHARES = AutomaticRule(
     "context_shares",
     GENERATING,
     Phase.START,
@@ -186,7 +186,7 @@ CONTEXT_SHARES = Rule(
     choose=share_context,
     stored_in="lengths",
 )
-RESPONSE_LIMIT = Rule(
+RESPONSE_LIMIT = AutomaticRule(
     "response_limit",
     GENERATING,
     Phase.POLICY,
@@ -196,9 +196,9 @@ RESPONSE_LIMIT = Rule(
 )
 
 
-def missing_eos_rule(stage: str) -> Rule:
+def missing_eos_rule(stage: str) -> AutomaticRule:
     option = f"{stage}.missing_eos"
-    return Rule(
+    return AutomaticRule(
         "missing_eos",
         stage,
         Phase.POLICY,
@@ -208,9 +208,9 @@ def missing_eos_rule(stage: str) -> Rule:
     )
 
 
-def truncation_alarm_rule(stage: str) -> Rule:
+def truncation_alarm_rule(stage: str) -> AutomaticRule:
     option = f"{stage}.alarms.truncated"
-    return Rule(
+    return AutomaticRule(
         "truncation_alarm",
         stage,
         Phase.DATA,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rlhf_cli.options.automatic.facts import CRITIC, DEVICE_DTYPE, HAS_CRITIC, MEMORY_PLAN, TEMPLATE
-from rlhf_cli.options.automatic.rule import TRAINING, Choice, Inputs, Phase, Rule
+from rlhf_cli.options.automatic.rule import TRAINING, AutomaticRule, ChosenValues, Inputs, Phase
 
 MEMORY_OPTIONS = (
     "deepspeed",
@@ -31,34 +31,36 @@ class CriticStart(NamedTuple):
     why_not_reward: str
 
 
-def restate_template(inputs: Inputs) -> Choice:
+def restate_template(inputs: Inputs) -> ChosenValues:
     name = inputs[TEMPLATE]
     if name == "none":
-        return Choice({"data.template": name}, "the model has no chat template")
+        return ChosenValues({"data.template": name}, "the model has no chat template")
     if name in ("tokenizer", "file"):  # a run saves a template from a file in its tokenizer
-        return Choice({"data.template": "tokenizer"}, "the model's own template")
-    return Choice({"data.template": name}, "the model was trained with it")
+        return ChosenValues({"data.template": "tokenizer"}, "the model's own template")
+    return ChosenValues({"data.template": name}, "the model was trained with it")
 
 
-def choose_critic(inputs: Inputs) -> Choice | None:
+def choose_critic(inputs: Inputs) -> ChosenValues | None:
     if not inputs[HAS_CRITIC] or inputs["ppo.continue_from"]:
         return None
     if why_not := inputs[CRITIC].why_not_reward:
-        return Choice({"ppo.critic": "policy"}, why_not)
-    return Choice({"ppo.critic": "reward"}, "the reward model reads the policy's tokens")
+        return ChosenValues({"ppo.critic": "policy"}, why_not)
+    return ChosenValues({"ppo.critic": "reward"}, "the reward model reads the policy's tokens")
 
 
-def choose_dtype(inputs: Inputs) -> Choice:
+def choose_dtype(inputs: Inputs) -> ChosenValues:
     dtype = inputs[DEVICE_DTYPE]
-    return Choice({"model.dtype": dtype}, {"fp32": "on a CPU", "bf16": "on a GPU", "fp16": "the GPU lacks bf16"}[dtype])
+    return ChosenValues(
+        {"model.dtype": dtype}, {"fp32": "on a CPU", "bf16": "on a GPU", "fp16": "the GPU lacks bf16"}[dtype]
+    )
 
 
-def restate_memory_plan(inputs: Inputs) -> Choice | None:
-    plan: Choice = inputs[MEMORY_PLAN]
+def restate_memory_plan(inputs: Inputs) -> ChosenValues | None:
+    plan: ChosenValues = inputs[MEMORY_PLAN]
     return plan if plan.values else None
 
 
-CHAT_TEMPLATE = Rule(
+CHAT_TEMPLATE = AutomaticRule(
     "template",
     TRAINING,
     Phase.DATA,
@@ -68,7 +70,7 @@ CHAT_TEMPLATE = Rule(
     stored_in=None,
     restates=True,
 )
-CRITIC_MODEL = Rule(
+CRITIC_MODEL = AutomaticRule(
     "critic",
     "ppo",
     Phase.DATA,
@@ -76,7 +78,7 @@ CRITIC_MODEL = Rule(
     reads=(HAS_CRITIC, CRITIC, "ppo.continue_from"),
     choose=choose_critic,
 )
-DTYPE = Rule(
+DTYPE = AutomaticRule(
     "dtype",
     TRAINING,
     Phase.PLAN,
@@ -86,7 +88,7 @@ DTYPE = Rule(
     stored_in=None,
 )
 # The search of plan/search.py weighs these options against each other, and it alone knows which of them are unset.
-MEMORY = Rule(
+MEMORY = AutomaticRule(
     "memory plan",
     TRAINING,
     Phase.PLAN,

@@ -7,7 +7,7 @@ import math
 from rlhf_cli.ops import defaults
 from rlhf_cli.ops.schedule import num_steps, rate_for_size, steps_per_epoch
 from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, RELEASE, TUNING, WIDTH
-from rlhf_cli.options.automatic.rule import SUPERVISED, Choice, Inputs, Phase, Rule
+from rlhf_cli.options.automatic.rule import SUPERVISED, AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schema.options import Unset, split_function
 
 BATCH = "train.global_batch_size"
@@ -24,7 +24,7 @@ ROLLOUT_BATCH = "ppo.rollout_batch_size"
 STEPS_PER_ITERATION = 4
 
 
-def choose_batch_size(inputs: Inputs) -> Choice:
+def choose_batch_size(inputs: Inputs) -> ChosenValues:
     if inputs[INIT] == "scratch":
         size = defaults.BATCH_SIZES[0]
         reason = "the usual size for a new model"
@@ -33,50 +33,50 @@ def choose_batch_size(inputs: Inputs) -> Choice:
         reason = f"for {_counted(inputs[NUM_ROWS], 'training row')}"
     least = max(int(inputs["train.micro_batch_size"]), inputs[NUM_RANKS])
     if least > size:
-        return Choice({BATCH: least}, "at least one micro-batch, and one row per rank")
-    return Choice({BATCH: size}, reason)
+        return ChosenValues({BATCH: least}, "at least one micro-batch, and one row per rank")
+    return ChosenValues({BATCH: size}, reason)
 
 
-def choose_epochs(inputs: Inputs) -> Choice | None:
+def choose_epochs(inputs: Inputs) -> ChosenValues | None:
     if inputs["train.max_steps"] is not None:
         return None
     per_epoch = steps_per_epoch(inputs[NUM_ROWS], inputs[BATCH])
     epochs = 1 if inputs[INIT] == "scratch" else defaults.epochs_for(inputs[TUNING], per_epoch)
-    return Choice({EPOCHS: float(epochs)}, f"an epoch has {_counted(per_epoch, 'step')}")
+    return ChosenValues({EPOCHS: float(epochs)}, f"an epoch has {_counted(per_epoch, 'step')}")
 
 
-def choose_ppo_steps(inputs: Inputs) -> Choice | None:
+def choose_ppo_steps(inputs: Inputs) -> ChosenValues | None:
     """One epoch of four steps learned more in the same time than four epochs of one step, on two tasks."""
     if not inputs[RELEASE].trains_one_epoch or inputs[IS_GRPO]:
         return None
     are_both_unset = inputs.is_unset(PPO_EPOCHS) and inputs.is_unset(MINI_BATCHES)
     if not are_both_unset or inputs[ROLLOUT_BATCH] % STEPS_PER_ITERATION:
         return None
-    return Choice({PPO_EPOCHS: 1, MINI_BATCHES: STEPS_PER_ITERATION}, "each response is trained on once")
+    return ChosenValues({PPO_EPOCHS: 1, MINI_BATCHES: STEPS_PER_ITERATION}, "each response is trained on once")
 
 
-def choose_supervised_rate(inputs: Inputs) -> Choice:
+def choose_supervised_rate(inputs: Inputs) -> ChosenValues:
     rates = defaults.rates_for(inputs[TUNING], inputs[WIDTH], inputs[LORA])
     if not _follows_data(inputs):
-        return Choice({RATE: rates.long}, _for_model(inputs))
+        return ChosenValues({RATE: rates.long}, _for_model(inputs))
     num_samples = _num_samples(inputs)
     reason = f"{_for_model(inputs)}, and {_counted(math.ceil(num_samples), 'row')} over all epochs"
-    return Choice({RATE: defaults.learning_rate_for(rates, num_samples)}, reason)
+    return ChosenValues({RATE: defaults.learning_rate_for(rates, num_samples)}, reason)
 
 
-def choose_dpo_rate(inputs: Inputs) -> Choice:
+def choose_dpo_rate(inputs: Inputs) -> ChosenValues:
     """At a short run's rate, the DPO loss alone drifts away from both responses, to text that does not end.
 
     The SFT loss prevents that. Its full weight of 1 is that of Pang et al., arXiv 2404.19733.
     """
     if not inputs.is_unset(RATE):
-        return Choice({"dpo.sft_coef": 0.0}, "the learning rate is set")
+        return ChosenValues({"dpo.sft_coef": 0.0}, "the learning rate is set")
     values, reason = choose_supervised_rate(inputs)
     may_drift = inputs["dpo.loss"] == "sigmoid" or split_function(inputs["dpo.loss"]) is not None
     weight = round(defaults.shortness(_num_samples(inputs)), 1) if may_drift and _follows_data(inputs) else 0.0
     if weight and inputs.is_unset("dpo.sft_coef"):
         reason += "; an SFT loss is added to steady a short run, unless you set dpo.sft_coef=0"
-    return Choice(values | {"dpo.sft_coef": weight}, reason)
+    return ChosenValues(values | {"dpo.sft_coef": weight}, reason)
 
 
 def _follows_data(inputs: Inputs) -> bool:
@@ -91,28 +91,30 @@ def _num_samples(inputs: Inputs) -> float:
     return num_rows * max(1.0, steps / steps_per_epoch(num_rows, inputs[BATCH]))
 
 
-def choose_beta(inputs: Inputs) -> Choice:
+def choose_beta(inputs: Inputs) -> ChosenValues:
     beta = SIMPO_BETA if inputs["dpo.loss"] == "simpo" else float(inputs["dpo.beta"])
-    return Choice({"dpo.beta": beta}, "the usual value for this loss")
+    return ChosenValues({"dpo.beta": beta}, "the usual value for this loss")
 
 
-def choose_ppo_rates(inputs: Inputs) -> Choice | None:
+def choose_ppo_rates(inputs: Inputs) -> ChosenValues | None:
     """A critic's rate is higher than a large policy's, as in verl and OpenRLHF."""
     if not inputs.is_unset(RATE):
-        return Choice({"ppo.critic_lr": inputs[RATE]}, "the policy's learning rate") if inputs[HAS_CRITIC] else None
+        return (
+            ChosenValues({"ppo.critic_lr": inputs[RATE]}, "the policy's learning rate") if inputs[HAS_CRITIC] else None
+        )
     values = {RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA], inputs[RELEASE].large_policy_rate)}
     if inputs[HAS_CRITIC]:
         values["ppo.critic_lr"] = rate_for_size(*defaults.RL_RATE, inputs[CRITIC].width, inputs[LORA])
-    return Choice(values, _for_model(inputs))
+    return ChosenValues(values, _for_model(inputs))
 
 
-def choose_raft_rate(inputs: Inputs) -> Choice:
+def choose_raft_rate(inputs: Inputs) -> ChosenValues:
     rate = rate_for_size(defaults.RAFT_RATE, defaults.REFERENCE_WIDTH, inputs[WIDTH], inputs[LORA])
-    return Choice({RATE: rate}, _for_model(inputs))
+    return ChosenValues({RATE: rate}, _for_model(inputs))
 
 
-def choose_student_rate(inputs: Inputs) -> Choice:
-    return Choice({RATE: rate_for_size(*defaults.RL_RATE, inputs[WIDTH], inputs[LORA])}, _for_model(inputs))
+def choose_student_rate(inputs: Inputs) -> ChosenValues:
+    return ChosenValues({RATE: rate_for_size(*defaults.RL_RATE, inputs[WIDTH], inputs[LORA])}, _for_model(inputs))
 
 
 def _for_model(inputs: Inputs) -> str:
@@ -123,7 +125,7 @@ def _counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}" + ("" if count == 1 else "s")
 
 
-BATCH_SIZE = Rule(
+BATCH_SIZE = AutomaticRule(
     "batch_size",
     SUPERVISED,
     Phase.DATA,
@@ -131,7 +133,7 @@ BATCH_SIZE = Rule(
     reads=(NUM_ROWS, NUM_RANKS, INIT, "train.micro_batch_size"),
     choose=choose_batch_size,
 )
-NUM_EPOCHS = Rule(
+NUM_EPOCHS = AutomaticRule(
     "epochs",
     SUPERVISED,
     Phase.DATA,
@@ -140,7 +142,7 @@ NUM_EPOCHS = Rule(
     choose=choose_epochs,
 )
 STEPS_CONDITION = f"{STEPS_PER_ITERATION} does not divide {ROLLOUT_BATCH}"
-PPO_STEPS = Rule(
+PPO_STEPS = AutomaticRule(
     "steps",
     "ppo",
     Phase.CONFIG,
@@ -154,7 +156,7 @@ PPO_STEPS = Rule(
 )
 RATE_READS = (RATE, TUNING, WIDTH, LORA, INIT, *RUN_LENGTH)
 PREFERENCE_RATE = f"0.002 / hidden size (5e-7 for 4096), more on few rows, and {WITH_LORA}"
-SUPERVISED_RATE = Rule(
+SUPERVISED_RATE = AutomaticRule(
     "rate",
     "sft rm",
     Phase.DATA,
@@ -165,8 +167,10 @@ SUPERVISED_RATE = Rule(
     reads=RATE_READS,
     choose=choose_supervised_rate,
 )
-KTO_RATE = Rule("rate", "kto", Phase.DATA, {RATE: PREFERENCE_RATE}, reads=RATE_READS, choose=choose_supervised_rate)
-DPO_RATE = Rule(
+KTO_RATE = AutomaticRule(
+    "rate", "kto", Phase.DATA, {RATE: PREFERENCE_RATE}, reads=RATE_READS, choose=choose_supervised_rate
+)
+DPO_RATE = AutomaticRule(
     "rate",
     "dpo",
     Phase.DATA,
@@ -177,7 +181,7 @@ DPO_RATE = Rule(
     reads=(*RATE_READS, "dpo.loss"),
     choose=choose_dpo_rate,
 )
-DPO_BETA = Rule(
+DPO_BETA = AutomaticRule(
     "beta",
     "dpo",
     Phase.START,
@@ -185,7 +189,7 @@ DPO_BETA = Rule(
     reads=("dpo.beta", "dpo.loss"),
     choose=choose_beta,
 )
-PPO_RATES = Rule(
+PPO_RATES = AutomaticRule(
     "rate",
     "ppo",
     Phase.DATA,
@@ -196,7 +200,7 @@ PPO_RATES = Rule(
     reads=(RATE, WIDTH, LORA, RELEASE, HAS_CRITIC, CRITIC),
     choose=choose_ppo_rates,
 )
-RAFT_RATE = Rule(
+RAFT_RATE = AutomaticRule(
     "rate",
     "raft",
     Phase.DATA,
@@ -204,7 +208,7 @@ RAFT_RATE = Rule(
     reads=(WIDTH, LORA),
     choose=choose_raft_rate,
 )
-STUDENT_RATE = Rule(
+STUDENT_RATE = AutomaticRule(
     "rate",
     "distill",
     Phase.DATA,

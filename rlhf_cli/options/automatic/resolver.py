@@ -11,7 +11,16 @@ from typing import Any
 
 from rlhf_cli.options.automatic.block import Lines, from_json, to_json, visible
 from rlhf_cli.options.automatic.facts import IS_MEASURED, NUM_RANKS, NUM_ROWS, WIDTH
-from rlhf_cli.options.automatic.rule import Choice, Fact, Facts, Inputs, NotMeasured, Phase, Rule, is_automatic
+from rlhf_cli.options.automatic.rule import (
+    AutomaticRule,
+    ChosenValues,
+    Fact,
+    Facts,
+    Inputs,
+    NotMeasured,
+    Phase,
+    is_automatic,
+)
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import to_dict
 from rlhf_cli.options.schema.edits import option_in, with_options, with_values
@@ -41,16 +50,16 @@ class Record:
     def manifest_entries(self) -> dict[str, Any]:
         return {**self.values, "automatic": to_json(self.lines), "measurements": self.measurements}
 
-    def values_of(self, rule: Rule) -> dict[str, Any]:
+    def values_of(self, rule: AutomaticRule) -> dict[str, Any]:
         stored = self.values[rule.stored_in] if rule.stored_in else {}
         return {key: stored[key] for key in rule.options if key in stored}
 
-    def choice_of(self, rule: Rule, options: Collection[str]) -> Choice | None:
+    def choice_of(self, rule: AutomaticRule, options: Collection[str]) -> ChosenValues | None:
         """Return the rule's earlier choice, if that has any of these options."""
         values = self.values_of(rule)
         if values.keys().isdisjoint(options):
             return None
-        line = self.lines.get(rule.name, Choice({}, "as when the run was started"))
+        line = self.lines.get(rule.name, ChosenValues({}, "as when the run was started"))
         return line._replace(values=line.values | values)
 
 
@@ -73,7 +82,7 @@ class Parent:
             return True
         return any(_compared(self.config, key) != _compared(branch, key) for key in options)
 
-    def before(self, rule: Rule) -> Parent:
+    def before(self, rule: AutomaticRule) -> Parent:
         """Return the parent as this rule saw it, with the values of the earlier ones."""
         rules = rules_of(self.config["stage"])
         config = self.config
@@ -171,16 +180,16 @@ class Resolver:
         assert choice is not None
         return choice.values[key]
 
-    def _announcement(self, rule: Rule) -> Choice:
+    def _announcement(self, rule: AutomaticRule) -> ChosenValues:
         """Return the line of a rule that still has to measure, with the other values of the line that it refines."""
         values: dict[str, Any] = {}
         reason = f"measured later, {rule.phase.value}"
         for earlier in visible(self.record.lines).values():
             if not rule.restates and not earlier.values.keys().isdisjoint(rule.options):
                 values |= earlier.values
-        return Choice(values | dict.fromkeys(rule.options, ...), reason)
+        return ChosenValues(values | dict.fromkeys(rule.options, ...), reason)
 
-    def _choose(self, rule: Rule, pending: Collection[str] = ()) -> Choice | None:
+    def _choose(self, rule: AutomaticRule, pending: Collection[str] = ()) -> ChosenValues | None:
         unset = [key for key in rule.options if self._is_unset(key)]
         if rule.options and not unset:
             return None
@@ -193,7 +202,7 @@ class Resolver:
         values = {key: value for key, value in choice.values.items() if self._is_unset(key)}
         return choice._replace(values=values) if values else None
 
-    def _inherit(self, rule: Rule, unset: list[str]) -> Choice | None:
+    def _inherit(self, rule: AutomaticRule, unset: list[str]) -> ChosenValues | None:
         """Return the parent's choice, if all that the rule reads is unchanged."""
         if self.parent is None or rule.stored_in is None:
             return None
@@ -201,7 +210,7 @@ class Resolver:
         has_other_spelling = self.parent.differs(to_dict(self.requested), rule.options)
         return None if has_changed or has_other_spelling else self.parent.record.choice_of(rule, unset)
 
-    def _apply(self, rule: Rule, choice: Choice | None) -> dict[str, Any]:
+    def _apply(self, rule: AutomaticRule, choice: ChosenValues | None) -> dict[str, Any]:
         self._set_line(rule, choice)
         values = {}
         if choice is not None and not rule.restates:
@@ -216,7 +225,7 @@ class Resolver:
         self.config = with_values(self.config, values)
         return values
 
-    def _set_line(self, rule: Rule, choice: Choice | None) -> None:
-        lines: dict[str, Choice | None] = {**self.record.lines, rule.name: choice}
+    def _set_line(self, rule: AutomaticRule, choice: ChosenValues | None) -> None:
+        lines: dict[str, ChosenValues | None] = {**self.record.lines, rule.name: choice}
         ordered = ((each.name, lines.get(each.name)) for each in rules_of(self.config.stage))
         self.record.lines = {name: line for name, line in ordered if line is not None}

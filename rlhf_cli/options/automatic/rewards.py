@@ -14,7 +14,7 @@ from rlhf_cli.options.automatic.facts import (
     REWARD_STD,
     SOURCE_WEIGHTS,
 )
-from rlhf_cli.options.automatic.rule import ITERATING, Choice, Inputs, Phase, Rule
+from rlhf_cli.options.automatic.rule import ITERATING, AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.options import Unset, split_function
 
@@ -66,31 +66,31 @@ def _normalizes_by_default(inputs: Inputs) -> bool:
     return inputs.unset_values(*NORMALIZED) == NORMALIZED
 
 
-def _parents_values(inputs: Inputs, rule: Rule) -> dict[str, object]:
-    return dict(inputs[PARENT].get(rule.name, Choice({}, "")).values)
+def _parents_values(inputs: Inputs, rule: AutomaticRule) -> dict[str, object]:
+    return dict(inputs[PARENT].get(rule.name, ChosenValues({}, "")).values)
 
 
-def choose_held_out(inputs: Inputs) -> Choice | None:
+def choose_held_out(inputs: Inputs) -> ChosenValues | None:
     has_held_out = any(inputs[key] for key in ("data.eval_path", "data.eval_split", PERCENTAGE))
     if has_held_out or not inputs.is_unset(PERCENTAGE):
         return None
     if inherited := _parents_values(inputs, HELD_OUT_PROMPTS):
-        return Choice(inherited, "the parent has trained on all other prompts")
+        return ChosenValues(inherited, "the parent has trained on all other prompts")
     if not _learned_types(inputs):
         return None
-    return Choice({HELD_OUT: inputs["eval.num_prompts"]}, "at most, to check a learned reward on unseen prompts")
+    return ChosenValues({HELD_OUT: inputs["eval.num_prompts"]}, "at most, to check a learned reward on unseen prompts")
 
 
-def choose_normalization(inputs: Inputs) -> Choice | None:
+def choose_normalization(inputs: Inputs) -> ChosenValues | None:
     """A classifier's score has a unit already, and next to no spread at first if its label is rare."""
     if "model" not in _learned_types(inputs) or not all(map(inputs.is_unset, NORMALIZED)):
         return None
     has_raw_coefficient = RAW_KL_COEF.name in inputs[PARENT] and not inputs.is_unset(KL_COEF)
     if _parents_values(inputs, NORMALIZATION) == NORMALIZED and not has_raw_coefficient:
-        return Choice(NORMALIZED, "as in the parent, so your options are on the normalized scale")
+        return ChosenValues(NORMALIZED, "as in the parent, so your options are on the normalized scale")
     if option := _on_raw_scale(inputs):
-        return Choice({NORMALIZE: False}, f"rewards keep their raw scale because of {option}")
-    return Choice(NORMALIZED, "a reward model's scale is arbitrary")
+        return ChosenValues({NORMALIZE: False}, f"rewards keep their raw scale because of {option}")
+    return ChosenValues(NORMALIZED, "a reward model's scale is arbitrary")
 
 
 def _on_raw_scale(inputs: Inputs) -> str | None:
@@ -110,13 +110,13 @@ def _on_raw_scale(inputs: Inputs) -> str | None:
     return next((name for name, depends in depends_on_scale.items() if depends), None)
 
 
-def choose_grpo_penalty(inputs: Inputs) -> Choice | None:
+def choose_grpo_penalty(inputs: Inputs) -> ChosenValues | None:
     has_inherited = _parents_values(inputs, GRPO_KL).get(KL_IN) == "loss"
     if not inputs.is_unset(KL_COEF):
         if has_inherited:
-            return Choice(GRPO_PENALTY, "as in the parent")
+            return ChosenValues(GRPO_PENALTY, "as in the parent")
         if inputs[KL_COEF] and inputs[ADVANTAGE] == "grpo" and _learned_types(inputs):
-            return Choice({KL_IN: inputs[KL_IN]}, f"you set {KL_COEF}; the default penalty has {KL_IN}=loss")
+            return ChosenValues({KL_IN: inputs[KL_IN]}, f"you set {KL_COEF}; the default penalty has {KL_IN}=loss")
         return None
     is_grpo = inputs[IS_GRPO] if isinstance(inputs[KL_COEF], Unset) else inputs[KL_COEF] == 0
     if not is_grpo:  # with `auto`, this run's config.yaml would look like a preset of GRPO
@@ -124,23 +124,23 @@ def choose_grpo_penalty(inputs: Inputs) -> Choice | None:
     needs_scale = not _is_standardized(inputs)
     scale = NORMALIZED if needs_scale and _normalizes_by_default(inputs) else {}
     if not _learned_types(inputs):
-        return Choice({KL_COEF: 0.0}, "GRPO has no KL penalty by default")
+        return ChosenValues({KL_COEF: 0.0}, "GRPO has no KL penalty by default")
     if needs_scale and not scale:
-        return Choice({KL_COEF: 0.0}, "the advantages have no known scale")
+        return ChosenValues({KL_COEF: 0.0}, "the advantages have no known scale")
     if not has_inherited and not all(map(inputs.is_unset, (KL_IN, ESTIMATOR, CONTROLLER, "ppo.kl_samples"))):
-        return Choice({KL_COEF: 0.0} | scale, "you set another option of the KL penalty")
-    return Choice(GRPO_PENALTY | scale, "DeepSeekMath's penalty for a learned reward")
+        return ChosenValues({KL_COEF: 0.0} | scale, "you set another option of the KL penalty")
+    return ChosenValues(GRPO_PENALTY | scale, "DeepSeekMath's penalty for a learned reward")
 
 
-def choose_kl_coef(inputs: Inputs) -> Choice | None:
+def choose_kl_coef(inputs: Inputs) -> ChosenValues | None:
     if not isinstance(inputs[KL_COEF], Unset):
         return None
     scale = NORMALIZED if _normalizes_by_default(inputs) else {}
     reason = f"the usual weight, on the {'normalized' if inputs[NORMALIZE] else 'raw'} scale of the reward"
-    return Choice({KL_COEF: float(inputs[KL_COEF])} | scale, reason)
+    return ChosenValues({KL_COEF: float(inputs[KL_COEF])} | scale, reason)
 
 
-def restate_kl_coef(inputs: Inputs) -> Choice | None:
+def restate_kl_coef(inputs: Inputs) -> ChosenValues | None:
     """A typed number turns normalization off, which changes nothing else if the advantages are standardized."""
     if not (inputs[KL_COEF] and inputs[KL_IN] == "reward" and _normalizes_by_default(inputs)):
         return None
@@ -150,34 +150,34 @@ def restate_kl_coef(inputs: Inputs) -> Choice | None:
         return None
     std = inputs[REWARD_STD]
     reason = f"{inputs[KL_COEF]:g} times the standard deviation of the first rewards, {std:.3g}"
-    return Choice({KL_COEF: inputs[KL_COEF] * std}, reason)
+    return ChosenValues({KL_COEF: inputs[KL_COEF] * std}, reason)
 
 
-def choose_moments(inputs: Inputs) -> Choice | None:
+def choose_moments(inputs: Inputs) -> ChosenValues | None:
     if not inputs[NORMALIZE] or inputs[MOMENTS] != "auto":
         return None
     if inputs[HAS_RUNNING_MOMENTS]:
-        return Choice({MOMENTS: "running"}, "no reward model is trained on")
+        return ChosenValues({MOMENTS: "running"}, "no reward model is trained on")
     if inputs[LACKS_MOMENTS]:
-        return Choice({MOMENTS: "initial"}, "the reward model has no stored mean and std")
-    return Choice({MOMENTS: "manifest"}, "the mean and std that each reward model stores")
+        return ChosenValues({MOMENTS: "initial"}, "the reward model has no stored mean and std")
+    return ChosenValues({MOMENTS: "manifest"}, "the mean and std that each reward model stores")
 
 
-def choose_whitening(inputs: Inputs) -> Choice:
+def choose_whitening(inputs: Inputs) -> ChosenValues:
     whitens = inputs[ADVANTAGE] in ("gae", "reinforce++")
-    return Choice({WHITEN: "always" if whitens else "never"}, "as is usual for this advantage")
+    return ChosenValues({WHITEN: "always" if whitens else "never"}, "as is usual for this advantage")
 
 
-def describe_weights(inputs: Inputs) -> Choice | None:
+def describe_weights(inputs: Inputs) -> ChosenValues | None:
     num_sources = sum(source.weight != 0 for source in inputs[SOURCES]) + inputs[MAY_ADD_REWARD]
     if not inputs[NORMALIZE] or num_sources < 2:
         return None
     std = inputs[REWARD_STD] if inputs[HAS_RUNNING_MOMENTS] else 1.0
     weights = ", ".join(f"{name} {weight / std:.3g}" for name, weight in inputs[SOURCE_WEIGHTS].items() if weight)
-    return Choice({}, f"of the raw scores, after normalization: {weights}")
+    return ChosenValues({}, f"of the raw scores, after normalization: {weights}")
 
 
-HELD_OUT_PROMPTS = Rule(
+HELD_OUT_PROMPTS = AutomaticRule(
     "held_out",
     "ppo raft",
     Phase.CONFIG,
@@ -186,7 +186,7 @@ HELD_OUT_PROMPTS = Rule(
     choose=choose_held_out,
     stored_in=None,
 )
-NORMALIZATION = Rule(
+NORMALIZATION = AutomaticRule(
     "normalization",
     "ppo",
     Phase.CONFIG,
@@ -198,7 +198,7 @@ NORMALIZATION = Rule(
     choose=choose_normalization,
     stored_in=None,
 )
-GRPO_KL = Rule(
+GRPO_KL = AutomaticRule(
     "grpo_penalty",
     "ppo",
     Phase.CONFIG,
@@ -222,7 +222,7 @@ GRPO_KL = Rule(
     choose=choose_grpo_penalty,
     stored_in=None,
 )
-PPO_KL = Rule(
+PPO_KL = AutomaticRule(
     "kl_coef",
     "ppo",
     Phase.START,
@@ -230,7 +230,7 @@ PPO_KL = Rule(
     reads=(KL_COEF, *NORMALIZED),
     choose=choose_kl_coef,
 )
-RAW_KL_COEF = Rule(
+RAW_KL_COEF = AutomaticRule(
     "raw_kl_coef",
     "ppo",
     Phase.REWARD,
@@ -250,7 +250,7 @@ RAW_KL_COEF = Rule(
     stored_in=None,
     restates=True,
 )
-STATISTICS = Rule(
+STATISTICS = AutomaticRule(
     "moments",
     ITERATING,
     Phase.START,
@@ -258,7 +258,7 @@ STATISTICS = Rule(
     reads=(*NORMALIZED, HAS_RUNNING_MOMENTS, LACKS_MOMENTS),
     choose=choose_moments,
 )
-WHITENING = Rule(
+WHITENING = AutomaticRule(
     "whitening",
     "ppo",
     Phase.START,
@@ -266,7 +266,7 @@ WHITENING = Rule(
     reads=(ADVANTAGE,),
     choose=choose_whitening,
 )
-WEIGHTS = Rule(
+WEIGHTS = AutomaticRule(
     "effective weights",
     "ppo raft",
     Phase.REWARD,

@@ -47,7 +47,7 @@ class Fact(NamedTuple):
 Facts = Mapping[Fact, Callable[[], Any]]
 
 
-class Choice(NamedTuple):
+class ChosenValues(NamedTuple):
     """Options that act together, which the user sees as one line to copy. A value of `...` is measured later."""
 
     values: dict[str, Any]
@@ -55,7 +55,7 @@ class Choice(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Rule:
+class AutomaticRule:
     """How some options get their values if the user sets none.
 
     Attributes:
@@ -74,7 +74,7 @@ class Rule:
     phase: Phase
     options: dict[str, str]
     reads: tuple[str | Fact, ...]
-    choose: Callable[[Inputs], Choice | None]
+    choose: Callable[[Inputs], ChosenValues | None]
     stored_in: Literal["derived", "lengths"] | None = "derived"
     restates: bool = False
 
@@ -107,7 +107,12 @@ class Inputs:
     """
 
     def __init__(
-        self, rule: Rule, config: Any, facts: Facts, is_unset: Callable[[str], bool], pending: Collection[str] = ()
+        self,
+        rule: AutomaticRule,
+        config: Any,
+        facts: Facts,
+        is_unset: Callable[[str], bool],
+        pending: Collection[str] = (),
     ):
         self._rule = rule
         self._config = config

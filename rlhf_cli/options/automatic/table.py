@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rlhf_cli.options.automatic import lengths, models, optimization, rewards
-from rlhf_cli.options.automatic.rule import Phase, Rule
+from rlhf_cli.options.automatic.rule import AutomaticRule, Phase
 
 RULES = (
     # Phase.CONFIG
@@ -57,7 +57,7 @@ MODES = {
 }
 
 
-def rules_of(stage: str, *phases: Phase) -> list[Rule]:
+def rules_of(stage: str, *phases: Phase) -> list[AutomaticRule]:
     """Return a stage's rules of these phases, or of all."""
     return [rule for rule in RULES if stage in rule.stages.split() and (rule.phase in phases or not phases)]
 

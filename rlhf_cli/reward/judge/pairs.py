@@ -41,7 +41,7 @@ class Pair(NamedTuple):
     images: Images = ()
 
 
-class Comparison(NamedTuple):
+class PairVerdicts(NamedTuple):
     """The verdicts on N pairs.
 
     Attributes:
@@ -75,7 +75,7 @@ def questions_of(judge: Judge, pair: Pair) -> list[Question]:
     return [comparison_question(judge.prompt, pair.prompt, a, b, pair.source, images) for a, b in orders]
 
 
-def compare_pairs(judge: Judge, pairs: Sequence[Pair], store: VerdictStore, progress: Progress) -> Comparison:
+def compare_pairs(judge: Judge, pairs: Sequence[Pair], store: VerdictStore, progress: Progress) -> PairVerdicts:
     """Ask about each pair in both orders. Raises RunFailed if the server fails or never gives a verdict."""
     questions = [question for pair in pairs for question in questions_of(judge, pair)]
     verdicts = judge.decide_all(questions, store, Stats(), progress)
@@ -86,7 +86,7 @@ def compare_pairs(judge: Judge, pairs: Sequence[Pair], store: VerdictStore, prog
     asked = sum(None not in orders for orders in both_orders)
     prompts = [(pairs[index].prompt or pairs[index].source, pairs[index].images) for index in contested]
     by_pair = [BothOrders(prompt, *orders) for prompt, orders in zip(prompts, both_orders, strict=True)]
-    return Comparison(shares, asked, sum(orders in CONSISTENT for orders in both_orders), verdicts, by_pair)
+    return PairVerdicts(shares, asked, sum(orders in CONSISTENT for orders in both_orders), verdicts, by_pair)
 
 
 def usage(settings: JudgeConfig, verdicts: Sequence[Verdict]) -> dict[str, Any]:

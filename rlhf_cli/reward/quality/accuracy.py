@@ -27,7 +27,7 @@ STYLES = {
 }
 
 
-class Comparison(NamedTuple):
+class ScoredComparison(NamedTuple):
     """A scored pair or ranking.
 
     Attributes:
@@ -52,10 +52,10 @@ class Comparison(NamedTuple):
 
 
 # From a row and a value for each response to its accuracy with ties counting half, and with ties counting as wrong.
-Measure = Callable[[Comparison, np.ndarray], tuple[float, float] | None]
+Measure = Callable[[ScoredComparison, np.ndarray], tuple[float, float] | None]
 
 
-def pairwise(row: Comparison, values: np.ndarray, style: str | None = None) -> tuple[float, float] | None:
+def pairwise(row: ScoredComparison, values: np.ndarray, style: str | None = None) -> tuple[float, float] | None:
     """Over the pairs of different rank whose responses are both scored; None without any."""
     is_scored = ~np.isnan(row.scores)
     counted = (row.ranks[:, None] < row.ranks) & is_scored[:, None] & is_scored
@@ -65,7 +65,7 @@ def pairwise(row: Comparison, values: np.ndarray, style: str | None = None) -> t
     return (float((np.sign(margins).mean() + 1) / 2), float((margins > 0).mean())) if len(margins) else None
 
 
-def top_1(row: Comparison, values: np.ndarray) -> tuple[float, float] | None:
+def top_1(row: ScoredComparison, values: np.ndarray) -> tuple[float, float] | None:
     """The chance that a response with the highest value has the best rank; None unless all responses are scored."""
     is_best = row.ranks == row.ranks.min()
     if is_best.all() or np.isnan(row.scores).any():
@@ -74,12 +74,12 @@ def top_1(row: Comparison, values: np.ndarray) -> tuple[float, float] | None:
     return float(picked.mean()), float(picked.all())
 
 
-def measure_accuracy(rows: Sequence[Comparison]) -> dict[str, Any]:
+def measure_accuracy(rows: Sequence[ScoredComparison]) -> dict[str, Any]:
     """Return the tables `pairs`, `top_1` and `styles`, of those that apply, as JSON values.
 
     Each is a list of entries. The `subset` of an entry is None for all rows together.
     """
-    groups: dict[str | None, Sequence[Comparison]] = {None: rows}
+    groups: dict[str | None, Sequence[ScoredComparison]] = {None: rows}
     groups.update(by_subset(rows).items())
     tables: dict[str, list[dict[str, Any]]] = defaultdict(list)
     has_rankings = any(len(row.ranks) > 2 for row in rows)
@@ -92,7 +92,7 @@ def measure_accuracy(rows: Sequence[Comparison]) -> dict[str, Any]:
     return {name: entries for name, entries in tables.items() if entries}
 
 
-def by_subset(rows: Sequence[Comparison]) -> dict[str, list[Comparison]]:
+def by_subset(rows: Sequence[ScoredComparison]) -> dict[str, list[ScoredComparison]]:
     """Group by the first of `SUBSET_COLUMNS` that divides the rows. RM-Bench's own subsets are its domains."""
     for column in SUBSET_COLUMNS:
         groups = defaultdict(list)
@@ -105,7 +105,7 @@ def by_subset(rows: Sequence[Comparison]) -> dict[str, list[Comparison]]:
     return {}
 
 
-def _entries(rows: Sequence[Comparison], measure: Measure, **names: str | None) -> list[dict[str, Any]]:
+def _entries(rows: Sequence[ScoredComparison], measure: Measure, **names: str | None) -> list[dict[str, Any]]:
     """One entry of a table, or none if no row can be measured."""
     measured = [(row, result) for row in rows if (result := measure(row, row.scores)) is not None]
     if not measured:

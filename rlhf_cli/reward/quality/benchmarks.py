@@ -12,10 +12,10 @@ from statistics import fmean
 import numpy as np
 
 from rlhf_cli.data.parse.benchmarks import JUDGE_BENCH, LLM_BAR, NUM_STYLES, REWARD_BENCH, RM_BENCH
-from rlhf_cli.reward.quality.accuracy import NO_SUBSET, STYLES, Comparison
+from rlhf_cli.reward.quality.accuracy import NO_SUBSET, STYLES, ScoredComparison
 
 OVERALL = "overall"
-Rows = Sequence[Comparison]
+Rows = Sequence[ScoredComparison]
 
 
 def benchmark_results(rows: Rows) -> dict[str, dict[str, float]]:
@@ -26,23 +26,23 @@ def benchmark_results(rows: Rows) -> dict[str, dict[str, float]]:
     return {name: rules[name](members) for name, members in groups.items() if name in rules}
 
 
-def _grouped(rows: Rows, key: Callable[[Comparison], str]) -> dict[str, list[Comparison]]:
+def _grouped(rows: Rows, key: Callable[[ScoredComparison], str]) -> dict[str, list[ScoredComparison]]:
     groups = defaultdict(list)
     for row in rows:
         groups[key(row)].append(row)
     return dict(sorted(groups.items()))
 
 
-def _subset(row: Comparison) -> str:
+def _subset(row: ScoredComparison) -> str:
     return row.labels.get("subset", NO_SUBSET)
 
 
-def _sides(row: Comparison) -> tuple[np.ndarray, np.ndarray]:
+def _sides(row: ScoredComparison) -> tuple[np.ndarray, np.ndarray]:
     is_chosen = row.ranks == row.ranks.min()
     return row.scores[is_chosen], row.scores[~is_chosen]
 
 
-def _margin(row: Comparison) -> float:
+def _margin(row: ScoredComparison) -> float:
     """By how much the worst chosen response beats the best rejected one."""
     chosen, rejected = _sides(row)
     return float(chosen.min() - rejected.max())
@@ -81,7 +81,7 @@ def _llm_bar(rows: Rows) -> dict[str, float]:
 def _reward_bench(rows: Rows) -> dict[str, float]:
     """The first response must score highest, and earns 1/k if k do. Subsets have equal weight (arXiv 2506.01937)."""
 
-    def credit(row: Comparison) -> float:
+    def credit(row: ScoredComparison) -> float:
         is_top = row.scores == row.scores.max()
         return float(1 / is_top.sum()) if is_top[0] else 0.0
 

@@ -43,8 +43,8 @@ from rlhf_cli.reward.distributed import on_main_rank, score_on_all_ranks
 from rlhf_cli.reward.dry_run import CHARS_PER_TOKEN, Workload, describe_requests, placeholder_samples, try_on_prompt
 from rlhf_cli.reward.judge import VERDICTS, Judge, Verdict, VerdictStore
 from rlhf_cli.reward.judge.pairs import (
-    Comparison,
     Pair,
+    PairVerdicts,
     agreement_with_raters,
     compare_pairs,
     pair_of,
@@ -392,7 +392,7 @@ def judge_all(
     verdicts: list[Verdict] = []
     orders: list[BothOrders] = []
 
-    def compare(pairs: Sequence[Pair]) -> Comparison:
+    def compare(pairs: Sequence[Pair]) -> PairVerdicts:
         progress = Progress(run, 0, max(1, sum(2 for pair in pairs if pair.first != pair.second)), "question")
         compared = on_main_rank(partial(compare_pairs, judge, pairs, store), run.ranks, progress.advance)
         run.raise_if_stop_requested()

@@ -13,7 +13,7 @@ from rlhf_cli.data.parse.fields import as_text
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.reward.judge.position import CONSISTENCY, FIRST_POSITION
 from rlhf_cli.reward.problems import ProblemKeys
-from rlhf_cli.reward.quality.accuracy import SUBSET_COLUMNS, Comparison, measure_accuracy
+from rlhf_cli.reward.quality.accuracy import SUBSET_COLUMNS, ScoredComparison, measure_accuracy
 from rlhf_cli.reward.quality.benchmarks import OVERALL, benchmark_results
 from rlhf_cli.reward.quality.best_of_n import best_of_n_curve
 from rlhf_cli.reward.rewards import STATS
@@ -53,11 +53,13 @@ def make_summary(
     return {name: part for name, part in parts.items() if part}
 
 
-def _comparison(line: Line, prompt: int) -> Comparison:
+def _comparison(line: Line, prompt: int) -> ScoredComparison:
     responses, scores, ranks = scored_responses(line)
     labels = {name: text for name in (*SUBSET_COLUMNS, "id") if (text := (as_text(line.get(name)) or "").strip())}
     lengths = np.array([_length(response) for response in responses], float)
-    return Comparison(prompt, np.array(scores, float), np.array(ranks), lengths, labels, str(line.get(BENCHMARK) or ""))
+    return ScoredComparison(
+        prompt, np.array(scores, float), np.array(ranks), lengths, labels, str(line.get(BENCHMARK) or "")
+    )
 
 
 def _length(response: Any) -> int:

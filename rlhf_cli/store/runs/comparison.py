@@ -40,7 +40,7 @@ class Command(Protocol):
         """Compose it again with the stored values of another run, or of none."""
 
 
-class Comparison(NamedTuple):
+class RunComparison(NamedTuple):
     """The facts, with the details that messages need.
 
     Attributes:
@@ -54,7 +54,7 @@ class Comparison(NamedTuple):
     outdated: list[str]
 
 
-def compare(run: StoredRun, command: Command, upcoming: Upcoming) -> Comparison:
+def compare(run: StoredRun, command: Command, upcoming: Upcoming) -> RunComparison:
     """Compare a command with a run that has made progress. Raises ConfigError if its config is corrupt."""
     values = command.values
     resume = values["resume"]
@@ -84,7 +84,7 @@ def compare(run: StoredRun, command: Command, upcoming: Upcoming) -> Comparison:
         Fact.INPUT_MISSING: any(entry.state == "missing" for entry in inputs),
     }
     facts = Fact(sum(fact.value for fact, is_true in holds.items() if is_true))
-    return Comparison(facts, options, increases, outdated)
+    return RunComparison(facts, options, increases, outdated)
 
 
 def _binding(inputs: list[ComparedInput], changed: tuple[str, ...], accepts_edits: bool) -> list[ComparedInput]:

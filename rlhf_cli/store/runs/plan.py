@@ -29,7 +29,7 @@ from rlhf_cli.store.layout import (
 )
 from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.comparison import Command, Comparison, compare, require_resumable
+from rlhf_cli.store.runs.comparison import Command, RunComparison, compare, require_resumable
 from rlhf_cli.store.runs.directory import refusal
 from rlhf_cli.store.runs.input_files import named_inputs
 from rlhf_cli.store.runs.inputs import Upcoming
@@ -179,7 +179,7 @@ def _is_repeatable(values: dict[str, Any], upcoming: Upcoming) -> bool:
     return not any(named.place.resolve().is_relative_to(place) for place in changing for named in named_inputs(values))
 
 
-def _explain(action: Action, found: Comparison, run: StoredRun) -> tuple[Step, list[str]]:
+def _explain(action: Action, found: RunComparison, run: StoredRun) -> tuple[Step, list[str]]:
     """Return the step of an action with its reasons, or raise its rejection."""
     notes = list(found.options.changes.values())
     if run.damage:
@@ -227,7 +227,7 @@ def _restoring(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[Comm
     return None
 
 
-def _restoring_extension(start: StartPlan[CommandT], found: Comparison, upcoming: Upcoming) -> StartPlan[CommandT]:
+def _restoring_extension(start: StartPlan[CommandT], found: RunComparison, upcoming: Upcoming) -> StartPlan[CommandT]:
     """Restore the same extension, if it was set aside with the run's checkpoints. Raises ConfigError otherwise."""
     run_dir = start.run.path
     spelled = start.command.spelled
@@ -305,7 +305,7 @@ def _require_movable(run_dir: Path, values: dict[str, Any]) -> None:
         raise refusal(f"{run_dir} cannot be set aside, because it is a mount point; use a folder in it as run_dir")
 
 
-def _outdated(run_dir: Path, found: Comparison) -> OutdatedRun:
+def _outdated(run_dir: Path, found: RunComparison) -> OutdatedRun:
     head = f"{run_dir} is finished, but outdated. Set resume=redo to set it aside and run it again"
     keep = "resume=keep to accept it as it is"
     if found.facts & (Fact.CHANGES | Fact.LOST):
@@ -313,7 +313,7 @@ def _outdated(run_dir: Path, found: Comparison) -> OutdatedRun:
     return OutdatedRun(Problem("run_dir", "\n  - ".join([f"{head}, or {keep}:", *found.outdated])))
 
 
-def _other_config(run_dir: Path, found: Comparison) -> ConfigError:
+def _other_config(run_dir: Path, found: RunComparison) -> ConfigError:
     redo = "" if Fact.OTHER_STAGE in found.facts else "set resume=redo to replace it, "
     advice = f"{redo}use another run_dir, or leave these options unset to keep their values:"
     return refusal(

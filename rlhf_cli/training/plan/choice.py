@@ -49,7 +49,7 @@ HOST_FRACTION = 0.75  # of a node's CPU memory for offloading; the rest is for d
 ENGINE = "generation.engine"
 
 
-class Choice(NamedTuple):
+class ChosenPlan(NamedTuple):
     """A run's plan.
 
     Attributes:
@@ -85,7 +85,7 @@ class Choice(NamedTuple):
         return as_arguments(self.shown)
 
     @property
-    def line(self) -> rule.Choice:
+    def line(self) -> rule.ChosenValues:
         """The plan's line among the automatic values."""
         gpu_bytes = self.search.hardware.gpu_bytes
         reason = "chosen for a CPU" if gpu_bytes is None else f"chosen for GPUs of {gpu_bytes / 2**30:.0f} GiB"
@@ -93,7 +93,7 @@ class Choice(NamedTuple):
             reason += f", after running out of memory in {' and '.join(dict.fromkeys(self.failures.phases))}"
         if self.search.recomputation_by_pass(self.options):
             reason += "; shorter passes recompute fewer blocks"
-        return rule.Choice(self.shown, reason)
+        return rule.ChosenValues(self.shown, reason)
 
 
 class Forecast(NamedTuple):
@@ -117,7 +117,7 @@ chain_forecasts: ContextVar[list[Forecast]] = ContextVar("chain_forecasts")  # s
 
 def choose(
     workload: Workload, config: TrainingConfig, requested: TrainingConfig, hardware: Hardware, run_dir: Path | None
-) -> Choice:
+) -> ChosenPlan:
     """Return the fastest plan that fits, or the next smaller one for each time that the run has run out of memory.
 
     Args:
@@ -139,7 +139,7 @@ def choose(
             engine = {ENGINE: "own"}
     failures = out_of_memory.read_failures(run_dir, requested, workload.world_size, hardware.gpu_bytes)
     if on_cpu and not failures.phases:
-        return Choice(search, None, failures, engine)
+        return ChosenPlan(search, None, failures, engine)
     plan = search.fastest()
     has_failed_trial = False
     counts: Counter[str] = Counter()
@@ -153,11 +153,11 @@ def choose(
         elif phase == TRIAL:  # the run may never see so large a pass
             has_failed_trial = True
         else:
-            raise RunFailed(_nothing_smaller(Choice(search, plan, failures, engine), requested, phase))
-    return Choice(search, plan, failures, engine, has_failed_trial)
+            raise RunFailed(_nothing_smaller(ChosenPlan(search, plan, failures, engine), requested, phase))
+    return ChosenPlan(search, plan, failures, engine, has_failed_trial)
 
 
-def _nothing_smaller(choice: Choice, requested: TrainingConfig, phase: str) -> str:
+def _nothing_smaller(choice: ChosenPlan, requested: TrainingConfig, phase: str) -> str:
     message = f"out of memory in {phase}, and no smaller plan is left"
     if choice.arguments:
         message += f" after {choice.arguments}"
@@ -167,18 +167,18 @@ def _nothing_smaller(choice: Choice, requested: TrainingConfig, phase: str) -> s
     return f"{message}. Check that no other program uses the GPUs; otherwise {fit.less_memory(config, phase)}"
 
 
-def _plan_facts(line: rule.Choice, dtype: torch.dtype) -> rule.Facts:
+def _plan_facts(line: rule.ChosenValues, dtype: torch.dtype) -> rule.Facts:
     name = next(name for name, known in DTYPES.items() if known == dtype)
     return {MEMORY_PLAN: lambda: line, DEVICE_DTYPE: lambda: name}
 
 
-def _warn_of_failed_trial(choice: Choice) -> None:
+def _warn_of_failed_trial(choice: ChosenPlan) -> None:
     if choice.has_failed_trial:
         advice = fit.less_memory(with_overrides(choice.search.config, choice.options), TRAINING)
         notify("memory", f"a pass of the longest sequences does not fit, so the run fails if one occurs; {advice}")
 
 
-def check(choice: Choice, requested: TrainingConfig) -> None:
+def check(choice: ChosenPlan, requested: TrainingConfig) -> None:
     """Reject a plan that cannot fit on its GPUs; see `fit.check_fit`."""
     search = choice.search
     if choice.plan is not None and search.hardware.gpu_bytes is not None:
@@ -189,7 +189,7 @@ def check(choice: Choice, requested: TrainingConfig) -> None:
         _check_cpu_memory(needs.host, search.hardware.host_bytes / HOST_FRACTION)
 
 
-def _report_offloading(choice: Choice) -> None:
+def _report_offloading(choice: ChosenPlan) -> None:
     if choice.plan is not None and choice.search.hardware.gpu_bytes is not None:
         report_offloading(with_overrides(choice.search.config, choice.options), choice.plan.needs)
 
@@ -205,7 +205,7 @@ def _check_cpu_memory(needed: int, available: float) -> None:
         )
 
 
-def _check_disk(choice: Choice, run_dir: Path) -> None:
+def _check_disk(choice: ChosenPlan, run_dir: Path) -> None:
     config = with_overrides(choice.search.config, choice.overrides)
     disk.check_disk(choice.search.workload.disk_needs(config), config, run_dir)
 
@@ -217,7 +217,7 @@ def plan_run(
     config: ConfigT,
     run: Run[ConfigT],
     open_workload: Callable[[bool], Workload],
-    advise: Callable[[Choice], None] | None = None,
+    advise: Callable[[ChosenPlan], None] | None = None,
 ) -> ConfigT:
     """Resolve `Phase.PLAN` and return the config, before any weights are loaded. Must be called on all ranks.
 
@@ -232,7 +232,7 @@ def plan_run(
     requested = run.requested or config
     has_gpu = hardware.gpu_bytes is not None
 
-    def plan() -> tuple[Overrides, rule.Choice, Failures, bool]:
+    def plan() -> tuple[Overrides, rule.ChosenValues, Failures, bool]:
         try:
             choice = choose(open_workload(has_gpu), config, requested, hardware, run.run_dir)
         except RunFailed:
@@ -255,7 +255,7 @@ def plan_run(
         tokens = config.train.micro_batch_tokens
         budget = TokenBudget(tokens, round(cost.REDUCE / cost.TOKEN)) if isinstance(tokens, int) else None
         options = {TOKENS: budget}
-        line = rule.Choice({}, "")
+        line = rule.ChosenValues({}, "")
     else:
         options, line, run.memory_failures, run.tries_largest_pass = planned
     facts = _plan_facts(line, resolve_dtype("auto", run.ranks.device))
@@ -274,7 +274,7 @@ def _hardware_of(ranks: Ranks) -> Hardware:
 # --- a dry run
 
 
-def plan_dry_run(workload: Workload, config: TrainingConfig, requested: TrainingConfig, for_gpu: bool) -> Choice:
+def plan_dry_run(workload: Workload, config: TrainingConfig, requested: TrainingConfig, for_gpu: bool) -> ChosenPlan:
     """Choose for this node's GPUs, or for the largest usual ones if it has none."""
     num_gpus = min(torch.cuda.device_count(), workload.world_size)
     host_bytes = HOST_FRACTION * total_host_bytes() / num_gpus if num_gpus else math.inf
@@ -283,7 +283,7 @@ def plan_dry_run(workload: Workload, config: TrainingConfig, requested: Training
 
 
 def finish_dry_run(
-    choice: Choice, config: TrainingConfig, requested: TrainingConfig, resolver: Resolver, dtype: torch.dtype
+    choice: ChosenPlan, config: TrainingConfig, requested: TrainingConfig, resolver: Resolver, dtype: torch.dtype
 ) -> None:
     """Show the automatic values, and check the plan against this node's GPUs and disk.
 
@@ -307,7 +307,7 @@ def finish_dry_run(
         forecasts.append(_forecast(choice, planned, disk_needs.num_steps))
 
 
-def _forecast(choice: Choice, planned: TrainingConfig, num_steps: int) -> Forecast:
+def _forecast(choice: ChosenPlan, planned: TrainingConfig, num_steps: int) -> Forecast:
     search = choice.search
     gpu_bytes = search.hardware.gpu_bytes
     needs = choice.plan.needs if choice.plan else search.workload.needs(planned, None)
@@ -318,7 +318,7 @@ def _forecast(choice: Choice, planned: TrainingConfig, num_steps: int) -> Foreca
     return Forecast(peak_bytes, gpu_bytes, search.can_fit(), num_steps * needs.seconds, has_vllm)
 
 
-def _verdict(choice: Choice, requested: TrainingConfig) -> str:
+def _verdict(choice: ChosenPlan, requested: TrainingConfig) -> str:
     assert choice.plan is not None
     if not choice.search.can_fit():
         return how_to_fit(choice.search, requested) or fit.NOTHING_FITS

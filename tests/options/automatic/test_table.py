@@ -17,7 +17,7 @@ from rlhf_cli.options.automatic.block import TUNED_OPTIONS, format_block, printe
 from rlhf_cli.options.automatic.facts import REWARD_STD, TRIALS
 from rlhf_cli.options.automatic.models import MEMORY_OPTIONS
 from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
-from rlhf_cli.options.automatic.rule import Choice, Inputs, Phase, UndeclaredRead
+from rlhf_cli.options.automatic.rule import ChosenValues, Inputs, Phase, UndeclaredRead
 from rlhf_cli.options.automatic.table import MODES, RULES
 from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from rlhf_cli.options.schema.edits import frozen, option_in, with_options
@@ -159,9 +159,9 @@ def test_the_coefficient_and_the_weights_follow_the_first_rewards():
 
 def test_options_stay_on_one_line_and_reasons_wrap():
     options = {"ppo.kl_coef": 0.04, "ppo.kl_in": "loss", "reward.normalize": True}
-    rows = format_block("title", {"a": Choice(options, "word " * 12), "b": Choice({"optim.lr": 1 / 3e5}, "why")}).split(
-        "\n"
-    )
+    rows = format_block(
+        "title", {"a": ChosenValues(options, "word " * 12), "b": ChosenValues({"optim.lr": 1 / 3e5}, "why")}
+    ).split("\n")
     assert rows[1] == "  ppo.kl_coef=0.04 ppo.kl_in=loss reward.normalize=true"
     assert rows[4].split() == ["optim.lr=3.33333e-06", "why"]
     assert max(map(len, rows)) <= 80
@@ -188,9 +188,9 @@ def test_only_the_config_layer_reads_defaults_of():
 
 def test_a_run_prints_its_memory_plan_and_whole_lines():
     lines = {
-        "grpo_penalty": Choice({"ppo.kl_coef": 0.04, "ppo.kl_estimator": "k3"}, ""),
-        "dtype": Choice({"model.dtype": "bf16"}, ""),
-        "memory plan": Choice({"deepspeed": "zero3"}, ""),
+        "grpo_penalty": ChosenValues({"ppo.kl_coef": 0.04, "ppo.kl_estimator": "k3"}, ""),
+        "dtype": ChosenValues({"model.dtype": "bf16"}, ""),
+        "memory plan": ChosenValues({"deepspeed": "zero3"}, ""),
     }
     assert printed(lines) == {name: lines[name] for name in ("grpo_penalty", "memory plan")}
     assert set(TUNED_OPTIONS) <= {key for rule in RULES for key in rule.options}
@@ -198,5 +198,5 @@ def test_a_run_prints_its_memory_plan_and_whole_lines():
 
 @pytest.mark.parametrize("normalizes", [True, False])
 def test_a_run_prints_that_its_rewards_keep_their_raw_scale(normalizes):
-    lines = {"normalization": Choice({"reward.normalize": normalizes}, "")}
+    lines = {"normalization": ChosenValues({"reward.normalize": normalizes}, "")}
     assert printed(lines) == ({} if normalizes else lines)

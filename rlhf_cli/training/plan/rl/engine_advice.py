@@ -12,7 +12,7 @@ from rlhf_cli.rollout.builtin.sampler import MAX_SHORT_ROWS
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS
 from rlhf_cli.training.plan import cost, fit
-from rlhf_cli.training.plan.choice import Choice
+from rlhf_cli.training.plan.choice import ChosenPlan
 from rlhf_cli.training.plan.overrides import OFFLOAD_TRAINER, TENSOR_PARALLEL, unset_options
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.workload import RlWorkload
@@ -26,7 +26,7 @@ MIN_SPEEDUP = 2  # of an iteration, before the lengths of its responses are know
 log = logging.getLogger(__name__)
 
 
-def suggest_vllm_plan(choice: Choice) -> None:
+def suggest_vllm_plan(choice: ChosenPlan) -> None:
     """Give a note if a large policy has a much faster plan with vLLM, whether or not that is installed.
 
     The built-in engine needs all weights on each GPU, so the first iteration alone may take hours.
