@@ -2,7 +2,8 @@
 
 The launcher sends it one NodeJob on standard input, and later perhaps the number of a stop signal. When standard input
 ends, because the launcher is gone or wants an end at once, the ranks are killed. Standard output belongs to rank 0's
-messages to the user. How the ranks end is recorded in the run directory, which all nodes share (distributed/process.py).
+messages to the user. How the ranks end is recorded in the run directory, which all nodes share
+(distributed/process.py).
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from rlhf_cli.options.schema import STAGES
 from tests.support import ROOT
 
 BUDGET = 10
-EXEMPT = ("schema/", "stages/", "automatic/", "config/hints/", "gpu_check/")
+EXEMPT = ("options/", "stages/", "config/hints/", "commands/gpu_check/")
 # Each training loop may ask for its own family. Any other config class stands for a list of stages.
 FAMILIES = {"object", "StageConfig", "TrainingStageConfig", "SupervisedConfig", "RlConfig"}
 CONFIGS = {cls.__name__ for stage in STAGES.values() for cls in stage.config.__mro__} - FAMILIES

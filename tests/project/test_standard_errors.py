@@ -1,4 +1,4 @@
-"""Only stats/ computes standard errors and quantiles of Student's t."""
+"""Only common/stats/ computes standard errors and quantiles of Student's t."""
 
 import re
 
@@ -34,7 +34,7 @@ def test_only_stats_computes_standard_errors():
     copies = [
         f"{name}: {line.strip()}"
         for path in PACKAGE.rglob("*.py")
-        if not (name := path.relative_to(PACKAGE).as_posix()).startswith("stats/")
+        if not (name := path.relative_to(PACKAGE).as_posix()).startswith("common/stats/")
         for line in path.read_text(encoding="utf-8").splitlines()
         if FORMULAS.search(line)
     ]

@@ -1,8 +1,9 @@
 """The model's side of sequence parallelism: one rank's columns of a micro-batch.
 
 The P ranks of a group get the same micro-batch. Each runs the model on 1/P of its columns, and only attention sees
-whole rows (distributed/sequence_parallel.py). The model's outputs are then completed on every rank, so a loss is computed
-as without sequence parallelism, P times alike. Its backward pass gives each rank the gradient of its own columns.
+whole rows (distributed/sequence_parallel.py). The model's outputs are then completed on every rank, so a loss is
+computed as without sequence parallelism, P times alike. Its backward pass gives each rank the gradient of its own
+columns.
 
 Shapes: B rows, T columns, t = ceil(T / P) columns of a rank; H query heads, K key/value heads, D head width.
 """

@@ -182,7 +182,7 @@ def test_the_manual_lists_the_table():
 
 def nodes():
     """The calls and strings of the package outside notices.py, without docstrings."""
-    for path in set(PACKAGE.rglob("*.py")) - {PACKAGE / "notices.py"}:
+    for path in set(PACKAGE.rglob("*.py")) - {PACKAGE / "common/notices.py"}:
         tree = list(ast.walk(ast.parse(path.read_text())))
         statements = {node.value for node in tree if isinstance(node, ast.Expr)}
         for node in tree:
