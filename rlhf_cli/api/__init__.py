@@ -1,4 +1,8 @@
-"""The stages from Python: `sft(compose("sft", ["conf=shakespeare_bpe", "data.path=plays.txt"]))`."""
+"""The stages from Python: `sft(compose("sft", ["conf=shakespeare_bpe", "data.path=plays.txt"]))`.
+
+The public functions are in this file. inputs.py writes the rows and functions that a program passes to files for the
+ranks.
+"""
 
 from __future__ import annotations
 

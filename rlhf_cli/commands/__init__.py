@@ -1,4 +1,5 @@
-"""The commands that are not stages. A larger one, such as `report`, `browse` or `chain`, has a package of its own.
+"""The commands that are not stages, such as `status`, `chat`, `report` and `download`; also chains and sweeps.
 
-`cli.py` imports each module only when its command is called, because chat.py loads torch.
+Each is a module or a package, which cli.py imports only when its command is called, because chat.py loads torch. Start
+at status.py for a small one.
 """

@@ -1,1 +1,4 @@
-"""Start, watch and stop the ranks of a job. Part of the command line's side: never imports torch."""
+"""Start, watch, restart and stop the processes of a job, on one node or on several, by ssh or Slurm.
+
+Only worker.py, the entry point of a rank, loads torch. Start at job.py.
+"""

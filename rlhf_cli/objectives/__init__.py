@@ -1,4 +1,7 @@
-"""The interface of replaceable advantage estimators and losses. See docs/guides/objectives.md."""
+"""The public interface for a user's own advantage estimator or loss.
+
+The built-in ones are in stages/. Start at policy.py, or at docs/guides/objectives.md.
+"""
 
 from rlhf_cli.objectives.policy import AdvantageInputs, PolicyLossInputs, policy_loss
 from rlhf_cli.objectives.preference import PreferenceLossInputs

@@ -1,4 +1,8 @@
-"""Reward sources: models, functions, references, servers. `open_reward` opens one from Python."""
+"""From responses to rewards: reward models, functions, judges, servers, and the verifiers of math and code.
+
+`open_reward` opens a source from Python. Start at source.py for the interface, and at shaping.py for how sources are
+combined.
+"""
 
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.rewards import Scorer, open_reward
