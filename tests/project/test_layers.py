@@ -13,40 +13,53 @@ from pathlib import Path
 from tests.support import ROOT
 
 PACKAGE = ROOT / "rlhf_cli"
-# From the bottom up; each may import those before it. Read from the syntax trees, so that lazy imports count too.
+# From the bottom up. A package may import those of the layers below its own, but none beside it. The imports are read
+# from the syntax trees, so that lazy ones count too.
 LAYERS = [
-    *(
-        "stage_prefix",
-        "wrapping",
-        "errors",
-        "notices",
-        "bundled",
-        "install",
-        "download",
-        "files",
-        "schema",
-        "stored_heads",
-        "store",
-        "artifacts",
-    ),
-    *("sandbox", "user_code", "serving", "stats"),
-    *("ops", "automatic", "objectives", "data", "analysis", "models", "runtime", "rollout", "reward", "environment"),
-    *("annotate", "compat", "store.runs", "run", "plan", "supervised", "rl", "export", "stages"),
-    *("config", "report", "launch", "chain", "browse", "commands", "gpu_check", "api", "cli", "__main__"),
+    ("errors", "__init__"),
+    ("common",),
+    ("options",),
+    ("node", "objectives", "ops", "store"),
+    ("data", "options.automatic"),
+    ("models",),
+    ("distributed",),
+    ("reporting", "reward", "rollout"),
+    ("compat", "environment"),
+    ("store.runs",),
+    ("config", "training"),
+    ("launch", "stages"),
+    ("commands",),
+    ("api", "cli"),
+    ("__main__",),
 ]
-# Released user code depends on these modules, so they belong to the layers that call it.
-LOWER_COMPAT = {
-    "compat.cells": "user_code",
-    "compat.cell_flow": "user_code",
-    "compat.cell_booleans": "user_code",
-    "compat.cell_uses": "user_code",
+HEIGHT = {name: height for height, layer in enumerate(LAYERS) for name in layer}
+# These modules of compat/ belong to the code that uses them.
+COMPAT_IN = {
+    "compat.moved": "__init__",
+    "compat.cells": "common",
+    "compat.cell_flow": "common",
+    "compat.cell_booleans": "common",
+    "compat.cell_uses": "common",
     "compat.cell_calls": "reward",
+    "compat.old_inputs": "store.runs",
+    "compat.old_example": "commands",
 }
+MAX_TOP_LEVEL_NAMES = 22
 
 
-def layer_of(parts) -> str:
+def package_of(parts) -> str:
     name = ".".join(parts[:2])
-    return name if name in LAYERS else LOWER_COMPAT.get(name, parts[0])
+    if name == "__version__":
+        return "__init__"
+    return name if name in HEIGHT else COMPAT_IN.get(name, parts[0])
+
+
+def may_import(importer, target) -> bool:
+    mine = package_of(importer)
+    theirs = package_of(target)
+    if mine == theirs == "stages":
+        return tuple(target[:2]) == importer[:2]
+    return mine == theirs or HEIGHT[theirs] < HEIGHT[mine]
 
 
 def imported(path: Path) -> set[str]:
@@ -65,15 +78,20 @@ def test_imports_go_down_only() -> None:
     wrong = []
     for path in PACKAGE.rglob("*.py"):
         parts = path.relative_to(PACKAGE).with_suffix("").parts
-        mine = layer_of(parts)
-        below = [] if mine == "__init__" else LAYERS[: LAYERS.index(mine)]
-        allowed = {*below, "__version__", mine if mine != "stages" else ""}
         for package, _, name in (name.partition(".") for name in imported(path)):
-            is_own_stage = tuple(name.split(".")[:2]) == parts[:2]
-            upward = package == "rlhf_cli" and layer_of(name.split(".")) not in allowed and not is_own_stage
-            if upward or (package == "deepspeed" and mine != "runtime"):
+            upward = package == "rlhf_cli" and not may_import(parts, name.split("."))
+            if upward or (package == "deepspeed" and parts[0] != "distributed"):
                 wrong.append(f"{path.relative_to(PACKAGE)} imports {package}.{name}")
     assert not wrong
+
+
+def test_few_top_level_names_are_all_on_the_design_page():
+    packages = [path.parent for path in PACKAGE.glob("*/__init__.py")]
+    names = {f"{path.name}/" for path in packages} | {path.name for path in PACKAGE.glob("[!_]*.py")}
+    assert len(names) <= MAX_TOP_LEVEL_NAMES
+    listing = (ROOT / "docs/design.md").read_text(encoding="utf-8").split("```")[1]
+    assert names == set(re.findall(r"(?m)^ (?:[├└]─|  ) (\w+/|\w+\.py) ", listing))
+    assert all(ast.get_docstring(ast.parse((path / "__init__.py").read_bytes())) for path in packages)
 
 
 def test_no_modules_import_each_other_in_a_cycle():
