@@ -1,0 +1,66 @@
+"""Keep the import paths that released examples and scripts used, for modules that have moved since.
+
+An old name gives the same module as the new one. Standard library only, since the package imports this first.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import CodeType, ModuleType
+from typing import Any
+
+# A package's entry covers its modules, unless they have their own.
+MOVED = {
+    "rlhf_cli.analysis": "rlhf_cli.reporting.analysis",
+    "rlhf_cli.download": "rlhf_cli.commands.download",
+    "rlhf_cli.install": "rlhf_cli.node",
+    "rlhf_cli.install.vllm": "rlhf_cli.commands.install_vllm",
+    "rlhf_cli.report": "rlhf_cli.commands.report",
+    "rlhf_cli.report.gains": "rlhf_cli.compat.old_example",
+    "rlhf_cli.rl": "rlhf_cli.training.rl",
+    "rlhf_cli.rl.evaluation.gain_limit": "rlhf_cli.compat.old_example",
+    "rlhf_cli.schema": "rlhf_cli.options.schema",
+    "rlhf_cli.stats": "rlhf_cli.common.stats",
+    "rlhf_cli.supervised": "rlhf_cli.training.supervised",
+}
+
+
+def new_name(name: str) -> str:
+    """Return today's name of a module, which is `name` unless it has moved."""
+    old = name
+    while old and old not in MOVED:
+        old = old.rpartition(".")[0]
+    return MOVED[old] + name.removeprefix(old) if old else name
+
+
+class MovedModules:
+    """The finder and loader of the old names, for `sys.meta_path`."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        new = new_name(name)
+        spec = None if new == name else find_spec(new)
+        if spec is None:
+            return None
+        loader: Any = self
+        return ModuleSpec(name, loader, origin=spec.origin, is_package=spec.submodule_search_locations is not None)
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        moved = import_module(new_name(module.__name__))
+        if hasattr(module, "__path__"):
+            # Python binds each imported module in its package, which must not change today's package.
+            vars(module)["__getattr__"] = partial(getattr, moved)
+        else:
+            sys.modules[module.__name__] = moved
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the program for `python -m`."""
+        spec: Any = find_spec(new_name(name))
+        code: CodeType = spec.loader.get_code(spec.name)
+        return code
