@@ -1,4 +1,4 @@
-"""torch's private names. Those of its kernels and compiler are in ops/, and torch.distributed's in runtime/."""
+"""torch's private names. Those of its kernels and compiler are in ops/, and torch.distributed's in distributed/."""
 
 from __future__ import annotations
 
