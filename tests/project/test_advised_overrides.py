@@ -1,7 +1,7 @@
 """Every `option=value` in the package's messages and help is accepted by the stages that can print it.
 
-Computed advice has its own tests: analysis/test_advice.py, config/test_hints.py, plan/test_advice.py and
-run/test_advice.py.
+Computed advice has its own tests: config/test_hints.py, and test_advice.py in reporting/analysis, training/plan and
+training/run.
 """
 
 import ast
@@ -16,14 +16,14 @@ from rlhf_cli.options.schema.options import collect, nested
 from tests.support.advised import LITERAL, OVERRIDE, PACKAGE, strings
 
 SHARED_BY = {
-    "rl": ("ppo", "raft"),
-    "analysis": ("ppo", "raft"),
-    "supervised": ("sft", "rm", "dpo", "kto"),
+    "training/rl": ("ppo", "raft"),
+    "reporting/analysis": ("ppo", "raft"),
+    "training/supervised": ("sft", "rm", "dpo", "kto"),
 }
-# Advice that names the stage which it is meant for, by module and option.
+# Advice that names the stage which it is meant for, by package and option.
 FOR_OTHER_STAGE = {
-    ("annotate", "generate.samples_per_prompt"): ("generate",),
-    ("export", "merge.output_dtype"): ("merge-lora",),
+    ("stages/annotate", "generate.samples_per_prompt"): ("generate",),
+    ("stages/export", "merge.output_dtype"): ("merge-lora",),
 }
 
 
@@ -42,12 +42,13 @@ def accepts(stage: str, key: str, value: str) -> bool:
 
 
 def rejected(path: Path, parts: tuple[str, ...]) -> list[str]:
-    own = [parts[1]] if parts[0] == "stages" and parts[1] in STAGES else SHARED_BY.get(parts[0], ())
+    package = "/".join(parts[:2])
+    own = [parts[1]] if parts[0] == "stages" and parts[1] in STAGES else SHARED_BY.get(package, ())
     wrong = []
     tree = ast.parse(path.read_text(encoding="utf-8"))
     for key, value in (found for text in strings(tree) for found in OVERRIDE.findall(text)):
         value = value.rstrip(".")
-        stages = FOR_OTHER_STAGE.get((parts[-1], key), own)
+        stages = FOR_OTHER_STAGE.get((package, key), own)
         if not (all(accepts(s, key, value) for s in stages) and any(accepts(s, key, value) for s in STAGES)):
             wrong.append(f"{'/'.join(parts)}: {key}={value}")
     return wrong
@@ -57,7 +58,9 @@ def test_a_wrong_option_value_or_stage_is_found(tmp_path):
     path = tmp_path / "alarms.py"
     path.write_text('a = f"set ppo.kl_coef={x}, optim.rate=1, generation.engine=hf, or generation.engine=own."')
     expected = ["ppo.kl_coef=§", "optim.rate=1", "generation.engine=hf"]
-    assert sorted(rejected(path, ("rl", "alarms"))) == sorted(f"rl/alarms: {each}" for each in expected)
+    found = rejected(path, ("training", "rl", "alarms"))
+    assert sorted(found) == sorted(f"training/rl/alarms: {each}" for each in expected)
+    assert all((PACKAGE / package).is_dir() for package in SHARED_BY)
 
 
 def test_every_advised_override_is_accepted():

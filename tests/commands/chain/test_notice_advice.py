@@ -26,7 +26,10 @@ pytestmark = pytest.mark.slow
 
 CHAIN = ["sft", "rm", "merge-lora", "ppo", "raft"]
 # These word notices and closing lines for other modules, without importing `notices` themselves.
-ADVISERS = re.compile(r"(rl|stages|supervised|analysis)/|schema/(reward|stages/rl)|(run|plan)/advice")
+ADVISERS = re.compile(
+    r"(training/(rl|supervised)|stages|reporting/analysis)/"
+    r"|options/schema/(reward|stages/rl)|training/(run|plan)/advice"
+)
 # Values for overrides that a notice computes. Any other number gets 8 or 0.5, and any other option its default.
 EXAMPLES = {
     "model.path": "runs/tiny/sft",
