@@ -1,6 +1,7 @@
 """Keep the import paths that released examples and scripts used, for modules that have moved since.
 
-An old name gives the same module as the new one. Standard library only, since the package imports this first.
+An old name gives the module in MOVED, or a proxy if that is a package. Standard library only, since the package
+imports this first.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class MovedModules:
         if hasattr(module, "__path__"):
             # Python binds each imported module in its package, which must not change today's package.
             vars(module)["__getattr__"] = partial(getattr, moved)
+            vars(module)["__all__"] = [name for name in vars(moved) if not name.startswith("_")]
         else:
             sys.modules[module.__name__] = moved
 

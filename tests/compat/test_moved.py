@@ -46,6 +46,12 @@ def test_an_old_name_is_the_same_module():
     assert favored.__spec__.name == "rlhf_cli.reporting.analysis.favored"
 
 
+def test_a_star_import_of_an_old_package_has_its_names():
+    names = {}
+    exec("from rlhf_cli.schema import *", names)
+    assert names["OptimConfig"] is OptimConfig
+
+
 def test_an_old_import_leaves_todays_package_unchanged():
     assert importlib.import_module("rlhf_cli.rl.evaluation.gain_limit") is not gain_limit
     assert evaluation.gain_limit is gain_limit
