@@ -1,7 +1,6 @@
 """The stages from Python: `sft(compose("sft", ["conf=shakespeare_bpe", "data.path=plays.txt"]))`.
 
-The public functions are in this file. inputs.py writes the rows and functions that a program passes to files for the
-ranks.
+The public functions are in this file. inputs.py stores a program's rows and functions as files, which the ranks read.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
 """The mathematics of training as plain functions: log-probabilities, KL, GAE, losses, schedules and fused kernels.
 
-They know nothing of runs or ranks. Start at logprobs.py.
+They use neither collectives nor the state of a run. Start at logprobs.py.
 """

@@ -1,5 +1,5 @@
-"""Each stage's own algorithm, from `sft`, `rm` and `ppo` to `evaluate`, `export` and `annotate`.
+"""The commands that make a run directory: `sft`, `rm`, `ppo` and the like, `evaluate`, `annotate` and `export`.
 
-A stage has the functions `run` and `dry_run`, and imports no other stage; what stages share is in training/. Start at
-sft.py or ppo/algorithm.py.
+Each has its own algorithm or output, such as GGUF files, behind `run` and `dry_run`; what they share is in training/.
+Start at sft.py or ppo/algorithm.py.
 """

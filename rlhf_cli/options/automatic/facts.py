@@ -86,7 +86,7 @@ LONGEST_ROW = Fact("the longest row", ("data",))
 
 NUM_RANKS = Fact("the number of ranks", stored_as="num_ranks")
 DEVICE_DTYPE = Fact("the device")  # the name of its usual precision
-MEMORY_PLAN = Fact("the estimated memory and speed")  # the `Choice` of training/plan/search.py
+MEMORY_PLAN = Fact("the estimated memory and speed")  # the `ChosenValues` of training/plan/choice.py
 
 # --- measured
 

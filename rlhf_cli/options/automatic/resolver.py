@@ -33,7 +33,7 @@ class Record:
     """What a run has chosen, as its manifest holds it.
 
     Attributes:
-        values: By `Rule.stored_in`, and then by option.
+        values: By `AutomaticRule.stored_in`, and then by option.
         measurements: The facts as they were first read, by `Fact.stored_as`.
     """
 
