@@ -14,6 +14,7 @@ import hypothesis
 import pytest
 
 from rlhf_cli.common import notices
+from tests.support.installed_vllm import hide_default_vllm
 from tests.support.ranks import GC_THRESHOLD, Pools, run_job
 from tests.support.tiers import is_in_slow_tier
 
@@ -23,6 +24,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # waits for, and a collective takes twice as long.
 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 gc.set_threshold(GC_THRESHOLD)
+hide_default_vllm()
 # No example fails because the machine was busy.
 hypothesis.settings.register_profile("rlhf", deadline=None)
 hypothesis.settings.load_profile("rlhf")

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.families import QWEN_ROPE
 from tests.support.image_families import write_image_model
-from tests.support.vllm_cases import REAL_VLLM
+from tests.support.installed_vllm import REAL_VLLM
 
 WIDE_HEADS = {"head_dim": 64, "num_attention_heads": 2}  # vLLM's CPU kernels have no narrower ones
 QWEN = {"rope_parameters": QWEN_ROPE | {"mrope_section": [12, 10, 10], "mrope_interleaved": True}}

@@ -29,9 +29,10 @@ from rlhf_cli.rollout.vllm.server import load_in_worker
 from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
 from tests.support.families import write_family
 from tests.support.generation import generate_all
+from tests.support.installed_vllm import REAL_VLLM
 from tests.support.tiny_models import noisy, tiny_tokenizer
-from tests.support.vllm_cases import REAL_VLLM, sent_weights
 from tests.support.vllm_cases import python as python
+from tests.support.vllm_cases import sent_weights
 
 # vLLM's CPU kernels need heads of at least this width.
 SHAPE = {

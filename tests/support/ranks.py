@@ -31,6 +31,7 @@ from rlhf_cli.launch.layout import Layout
 from rlhf_cli.launch.worker import main
 from rlhf_cli.reporting import next_commands
 from tests.support import ROOT
+from tests.support.installed_vllm import REAL_VLLM
 
 CURRENT_TEST = "PYTEST_CURRENT_TEST"
 START_SECONDS = 180.0  # imports, on a machine that may be busy
@@ -128,7 +129,7 @@ def _join(rank: int, world_size: int, folder: str, checks_collectives: bool) -> 
         os.environ["TORCH_DISTRIBUTED_DEBUG"] = "DETAIL"
         distributed.dist.set_debug_level_from_env()  # torch read the variable before the fork
     # The real vLLM can take over a minute to start.
-    ranks = distributed.init(timeout_seconds=240.0 if "RLHF_VLLM" in os.environ else 60.0)
+    ranks = distributed.init(timeout_seconds=240.0 if REAL_VLLM else 60.0)
 
 
 def _call(function: str, kwargs: dict[str, Any], test: str) -> Any:

@@ -1,6 +1,5 @@
 """The Python that runs vLLM or its stand-in, and the weights that are sent to it."""
 
-import os
 from contextlib import closing
 from typing import Any
 
@@ -12,11 +11,10 @@ from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.options.schema import ArchConfig
 from rlhf_cli.options.schema.generation import VllmConfig
 from rlhf_cli.rollout.vllm.weights import WeightFiles
+from tests.support.installed_vllm import REAL_VLLM
 from tests.support.ppo_models import write_policy_run
 from tests.support.stand_in_vllm import write_python
 from tests.support.tiny_models import noisy, tiny_tokenizer
-
-REAL_VLLM = "RLHF_VLLM" in os.environ  # a wrong path fails the tests, instead of selecting the stand-in
 
 
 def write_vllm_policy(run_dir, noise=0.05):

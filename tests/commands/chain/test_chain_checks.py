@@ -12,6 +12,7 @@ from transformers import Qwen3Config
 
 from rlhf_cli.cli import main
 from rlhf_cli.commands.chain.disk import check_total
+from rlhf_cli.common.files import write_text
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.training.plan.disk import DiskUse, Peak
@@ -145,14 +146,21 @@ def test_a_later_stage_is_checked_against_the_context_length_of_the_future_model
 
 
 @pytest.mark.slow
-def test_the_size_for_8_gpus_is_planned_from_a_config_alone(new_project, run_sh, capsys, monkeypatch):
+@pytest.mark.parametrize("has_vllm", [False, True], ids=["own", "vllm"])
+@pytest.mark.exhaustive_cases("vllm")
+def test_the_size_for_8_gpus_is_planned_from_a_config_alone(has_vllm, new_project, run_sh, capsys, monkeypatch):
+    monkeypatch.setenv("RLHF_VLLM", str(new_project / "vllm"))
+    if has_vllm:
+        write_text(new_project / "vllm/bin/python", "")
     monkeypatch.setattr("shutil.disk_usage", lambda path: mock.Mock(free=420 * 2**30))  # enough for each stage alone
     qwen3_8b = Qwen3Config(intermediate_size=12288, num_hidden_layers=36, num_key_value_heads=8)
     write_model(Path("base"), qwen3_8b)
     assert run_sh("size=gpus8", "stages.sft.model.path=base", "--dry-run") == 0
     output, messages = capsys.readouterr()
     assert "has passed its checks" not in output
-    assert len(re.findall(r"(?m)^\w+ +\d\d of 80 GiB +[\d.]+ GiB +\d+ (?:min|h)", output)) == 4
+    rows = re.findall(r"(?m)^(\w+) +\d\d of 80 GiB( without vLLM)? +[\d.]+ GiB +\d+ (?:min|h)", output)
+    label = " without vLLM" if has_vllm else ""
+    assert rows == [("sft", ""), ("rm", ""), ("ppo", label), ("raft", label)]
     total = float(re.search(r"chain needs ([\d.]+) GiB", messages)[1])
     assert total == pytest.approx(15.3 + 0.1 + 14.1 + 397, abs=1.5), "SFT's model, the reward models and PPO's peak"
     assert "8,190,735,360" in output  # the published number of parameters

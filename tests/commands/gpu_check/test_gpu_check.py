@@ -22,8 +22,8 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.training.plan.predict import Device, Prediction
 from tests.support import ROOT
+from tests.support.installed_vllm import REAL_VLLM
 from tests.support.tiny_models import small_config, tiny_tokenizer
-from tests.support.vllm_cases import REAL_VLLM
 
 CPU = Device("CPU", None, 1e12, 1e10)
 
@@ -31,8 +31,6 @@ CPU = Device("CPU", None, 1e12, 1e10)
 @pytest.mark.slow
 @pytest.mark.vllm
 def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, monkeypatch, capsys):
-    if not REAL_VLLM:
-        monkeypatch.setenv("RLHF_VLLM", str(tmp_path / "absent"))
     monkeypatch.setenv("SOME_API_KEY", "correct-horse")
     run_job = job.run_job
 

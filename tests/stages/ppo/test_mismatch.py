@@ -10,10 +10,10 @@ from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.options.schema import PpoMethodConfig
 from rlhf_cli.stages.ppo.mismatch import ratio_mask
 from rlhf_cli.stages.ppo.plan import describe
+from tests.support.installed_vllm import REAL_VLLM
 from tests.support.ppo_models import write_policy_run
 from tests.support.rl_cases import Runs, lines
 from tests.support.tiny_models import noisy, small_config, tiny_tokenizer
-from tests.support.vllm_cases import REAL_VLLM
 from tests.support.vllm_cases import python as python
 
 BRIEF = ["method=grpo", "ppo.num_iterations=2", "ppo.num_mini_batches=2", "data.validation_split_percentage=0"]
