@@ -42,6 +42,7 @@ GOLD = "{type: function, path: reward.py, function: brevity, name: gold, weight:
 CONTEXT = {
     "environment.timeout=0.5": ["environment.tools=[{path: reward.py, function: brevity}]"],
     "eval.select_by=gold": [f"reward.sources=[{{path: runs/tiny/rm_merged}}, {GOLD}]"],
+    "generation.vllm.tensor_parallel=8": ["generation.engine=vllm", "launch.num_processes=8"],
     "ppo.sharing=hydra": ["lora=r16", "reward.sources=[{path: runs/tiny/rm}]"],
 }
 # The project has neither labeled rows nor a tool, so only the options and files of these can be checked.
