@@ -96,11 +96,19 @@ def leaves(value, place):
             yield from leaves(entry, f"{place}:{key}")
 
 
+def without_tied_accuracy(row):
+    """Before its first update, a policy equals its reference, so only rounding orders the two responses of a pair."""
+    if abs(row.get("rewards/margins", 1)) < 1e-5:
+        row.pop("rewards/accuracies", None)
+    return row
+
+
 def results(run_dir):
     """Every logged metric, response and reward, by file, line and key."""
     found = {}
     for path in (path for pattern in RESULTS for path in run_dir.glob(pattern)):
-        found |= leaves([json.loads(line) for line in path.read_bytes().splitlines()], path.relative_to(run_dir))
+        rows = [without_tied_accuracy(json.loads(line)) for line in path.read_bytes().splitlines()]
+        found |= leaves(rows, path.relative_to(run_dir))
     return found
 
 
