@@ -33,7 +33,12 @@ LAYERS = [
     ("__main__",),
 ]
 HEIGHT = {name: height for height, layer in enumerate(LAYERS) for name in layer}
-# These modules of compat/ belong to the code that uses them.
+# The subpackages of these layers, also from the bottom up.
+INNER_LAYERS = {
+    "training": ["run", "plan", "supervised", "rl"],
+    "commands": ["download", "report", "chain", "browse", "sweep", "gpu_check"],
+}
+# These modules of compat/ stand in another layer than the rest of their package.
 COMPAT_IN = {
     "compat.moved": "__init__",
     "compat.cells": "common",
@@ -59,6 +64,9 @@ def may_import(importer, target) -> bool:
     theirs = package_of(target)
     if mine == theirs == "stages":
         return tuple(target[:2]) == importer[:2]
+    order = INNER_LAYERS.get(mine, [])
+    if order and mine == theirs and len(target) > 1 and {importer[1], target[1]} <= set(order):
+        return order.index(target[1]) <= order.index(importer[1])
     return mine == theirs or HEIGHT[theirs] < HEIGHT[mine]
 
 
