@@ -38,6 +38,12 @@ def new_name(name: str) -> str:
     return MOVED[old] + name.removeprefix(old) if old else name
 
 
+def _attribute(package: str, moved: ModuleType, name: str) -> Any:
+    """Return an attribute of an old package. A module's own entry in MOVED comes before today's package."""
+    module = f"{package}.{name}"
+    return import_module(module) if module in MOVED else getattr(moved, name)
+
+
 class MovedModules:
     """The finder and loader of the old names, for `sys.meta_path`."""
 
@@ -56,7 +62,7 @@ class MovedModules:
         moved = import_module(new_name(module.__name__))
         if hasattr(module, "__path__"):
             # Python binds each imported module in its package, which must not change today's package.
-            vars(module)["__getattr__"] = partial(getattr, moved)
+            vars(module)["__getattr__"] = partial(_attribute, module.__name__, moved)
             vars(module)["__all__"] = [name for name in vars(moved) if not name.startswith("_")]
         else:
             sys.modules[module.__name__] = moved

@@ -57,6 +57,12 @@ def test_an_old_import_leaves_todays_package_unchanged():
     assert evaluation.gain_limit is gain_limit
 
 
+def test_an_old_package_has_the_old_module_where_todays_has_the_same_name():
+    old = importlib.import_module("rlhf_cli.rl.evaluation")
+    vars(old).pop("gain_limit", None)  # which an earlier import has bound
+    assert callable(old.gain_limit.find_excess)
+
+
 def test_an_unknown_module_is_reported_by_the_name_that_was_asked_for():
     with pytest.raises(ModuleNotFoundError, match=r"rlhf_cli\.rl\.nothing"):
         importlib.import_module("rlhf_cli.rl.nothing")
