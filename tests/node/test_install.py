@@ -168,8 +168,11 @@ def test_the_vllm_script_needs_nothing_installed(node):
     assert (node.folder / "other" / "bin" / "python").is_file()
 
 
-def test_runs_look_where_vllm_is_installed(monkeypatch):
+@pytest.mark.parametrize("is_empty", [False, True], ids=["unset", "empty"])
+def test_runs_look_where_vllm_is_installed(is_empty, monkeypatch):
     monkeypatch.delenv("RLHF_VLLM", raising=False)
+    if is_empty:
+        monkeypatch.setenv("RLHF_VLLM", "")
     assert VllmConfig().python_path == Path(DEFAULT_DIRECTORY).expanduser() / "bin" / "python"
 
 

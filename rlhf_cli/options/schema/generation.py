@@ -134,7 +134,7 @@ class VllmConfig(Options):
         """Where its Python should be."""
         if self.python is not None:
             return Path(self.python).expanduser()
-        return Path(os.environ.get("RLHF_VLLM", "~/.cache/rlhf/vllm")).expanduser() / "bin" / "python"
+        return Path(os.environ.get("RLHF_VLLM") or "~/.cache/rlhf/vllm").expanduser() / "bin" / "python"
 
 
 @dataclass
