@@ -51,7 +51,7 @@ check_vllm() {
 
 failed=()
 for part in "${parts[@]}"; do
-    "check_$part" "$@" || failed+=("$part")
+    ("check_$part" "$@") || failed+=("$part")
 done
 [[ ${#failed[@]} -eq 0 ]] || { echo "FAILED: ${failed[*]}" >&2; exit 1; }
 echo "passed: ${parts[*]}"
