@@ -12,7 +12,6 @@ from transformers import Qwen3Config
 
 from rlhf_cli.cli import main
 from rlhf_cli.commands.chain.disk import check_total
-from rlhf_cli.common.files import write_text
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.training.plan.disk import DiskUse, Peak
@@ -151,7 +150,8 @@ def test_a_later_stage_is_checked_against_the_context_length_of_the_future_model
 def test_the_size_for_8_gpus_is_planned_from_a_config_alone(has_vllm, new_project, run_sh, capsys, monkeypatch):
     monkeypatch.setenv("RLHF_VLLM", str(new_project / "vllm"))
     if has_vllm:
-        write_text(new_project / "vllm/bin/python", "")
+        Path("vllm/bin").mkdir(parents=True)
+        Path("vllm/bin/python").symlink_to(sys.executable)
     monkeypatch.setattr("shutil.disk_usage", lambda path: mock.Mock(free=420 * 2**30))  # enough for each stage alone
     qwen3_8b = Qwen3Config(intermediate_size=12288, num_hidden_layers=36, num_key_value_heads=8)
     write_model(Path("base"), qwen3_8b)

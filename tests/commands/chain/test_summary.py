@@ -124,17 +124,18 @@ def test_a_stage_that_ends_before_it_writes_its_state_is_judged_by_its_exit_code
 @pytest.mark.parametrize("fits", [True, False])
 def test_a_dry_run_adds_up_the_times_and_passes_only_if_every_stage_fits(fits, capsys):
     disk = DiskUse(Path("runs"), GIB, Peak(2 * GIB, 3 * GIB), GIB, GIB, is_here=False)
+    with_vllm = Forecast(70 * GIB, 80 * GIB, fits, 3600, has_vllm=True)
     plans = {
         "sft": StagePlan(is_reused=True),
         "rm": StagePlan(Forecast(20 * GIB, 80 * GIB, True, 610), disk),
-        "ppo": StagePlan(Forecast(70 * GIB, 80 * GIB, fits, 3600), disk, [Notice("few_steps", 0, "Its full text.")]),
+        "ppo": StagePlan(with_vllm, disk, [Notice("few_steps", 0, "Its full text.")]),
     }
     show_forecast(plans, [Total("the chain needs 4 GiB", True)])
     rows, text = read_summary(capsys)
     assert rows == {
         "sft": ["-", "-", "reused", "-"],
         "rm": ["20 of 80 GiB", "3.00 GiB", "10 min", "-"],
-        "ppo": ["70 of 80 GiB" if fits else "over 80 GiB", "3.00 GiB", "1 h 0 min", "1"],
+        "ppo": ["70 of 80 GiB without vLLM" if fits else "over 80 GiB", "3.00 GiB", "1 h 0 min", "1"],
     }
     assert "needs 4 GiB estimated time of rm, ppo: 1 h 10 min" in text
     assert ("has passed its checks" in text) == fits
