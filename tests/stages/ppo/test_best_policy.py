@@ -8,9 +8,11 @@ from statistics import fmean, pstdev
 import pytest
 
 from rlhf_cli.commands import status
+from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.store import artifacts
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, assert_same_run, equal, rows, said, weights
@@ -147,7 +149,9 @@ def test_no_policy_after_a_reward_models_limit_is_delivered_also_after_a_kill(pp
 
 
 @pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=[pytest.mark.distributed, pytest.mark.exhaustive])])
-def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(ppo, root, tmp_path, num_ranks):
+def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(
+    ppo, root, tmp_path, num_ranks, notice_handler
+):
     """The reward peaks after iteration 1. The script makes the responses after iteration 3 count as blank."""
     options = [*SMALL, "data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "train.eval_every=1"]
     collapsing = source(root, "collapsing", ", responses_per_call: 1")  # so that every rank runs its patch
@@ -166,6 +170,9 @@ def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(p
     run(cut, *options, "ppo.num_iterations=3", phase="end", iteration=2, how="kill")
     run(cut, *options, "ppo.num_iterations=3")
     assert_same_run(whole, cut, "model", "last_sound_policy", "last_policy")
+    assert read_manifest(cut)["selection"]["kept_policies"] == {"last_sound_policy": 2}
+    warn_if_untrained(artifacts.find(cut / "last_sound_policy"))
+    assert "untrained_input" not in [notice.name for notice in notice_handler.notices]
 
 
 def test_an_extended_run_remembers_a_final_evaluation_that_it_does_not_repeat(ppo, root, tmp_path):

@@ -215,6 +215,8 @@ def test_each_directory_gets_the_weights_of_its_iteration(name, iterations):
     _, monitor = replay(JOBS[name])
     delivery = Delivery(SimpleNamespace(config=monitor.config, average=None), monitor.state)
     assert delivery.policies(load_weights=lambda iteration: iteration) == iterations
+    beside = {name: iterations[name] for name in iterations.keys() - {"model", "last_policy"}}
+    assert delivery.selection["kept_policies"] == beside
 
 
 def closing_lines(monitor, run_dir, average=None):

@@ -35,6 +35,7 @@ class Delivery:
 
     Attributes:
         metrics, selection: The manifest's entries of these names.
+        kept_policies: The iterations of the earlier policies that are saved beside model/, by directory.
     """
 
     def __init__(self, models: Models, state: RlState):
@@ -43,7 +44,10 @@ class Delivery:
         self.state = state
         self.outcome = choose_outcome(self.config, state)
         self.metrics = final_metrics(self.config.selection, state, self.outcome)
+        self.kept_policies = self._kept_policies()
         self.selection = selection_entry(self.config, state, self.outcome)
+        if self.selection is not None:
+            self.selection["kept_policies"] = self.kept_policies
 
     @property
     def kept_step(self) -> int | None:
@@ -66,7 +70,6 @@ class Delivery:
         """Return the weights to save, by directory; see `Models.outputs`. All ranks call it."""
         state = self.state
         outcome = self.outcome
-        plan = self.config.selection
         average = self.models.average
         is_earlier = outcome.iteration != state.iteration
         is_averaged = self._is_average
@@ -75,16 +78,18 @@ class Delivery:
             policies[MODEL if is_averaged else AVERAGED] = average.weights()
         if is_earlier:
             policies[MODEL] = load_weights(outcome.iteration)
-        is_saved = state.best_step in (state.iteration, outcome.iteration)
-        if plan and plan.saves_best and state.best_step is not None and not is_saved:
-            policies[BEST] = load_weights(state.best_step)
-        if state.sound_step is not None and state.sound_step not in (
-            state.iteration,
-            state.best_step,
-            outcome.iteration,
-        ):
-            policies[SOUND] = load_weights(state.sound_step)
-        return policies
+        return policies | {name: load_weights(iteration) for name, iteration in self.kept_policies.items()}
+
+    def _kept_policies(self) -> dict[str, int]:
+        state = self.state
+        plan = self.config.selection
+        saved = (state.iteration, self.outcome.iteration)
+        kept = {}
+        if plan and plan.saves_best and state.best_step is not None and state.best_step not in saved:
+            kept[BEST] = state.best_step
+        if state.sound_step is not None and state.sound_step not in (*saved, state.best_step):
+            kept[SOUND] = state.sound_step
+        return kept
 
     def check(self, measure_probe: Callable[[], list[float]], advice: str) -> None:
         """Warn if the result is worse than the initial policy, or close to it. All ranks call it.
