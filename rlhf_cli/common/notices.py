@@ -80,7 +80,7 @@ KINDS = {
     "idle_adapter": Kind(RESULT, CHECK, "A merged adapter has no effect on its base."),
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),
     "initial_policy": Kind(RESULT, CHECK, "An RL run has delivered its initial policy.", True),
-    "untrained_input": Kind(RESULT, CHECK, "An input is the result of an RL run that delivered its initial policy."),
+    "untrained_input": Kind(RESULT, CHECK, "An input is an RL run's initial policy, without any of its training."),
     "model_not_saved": Kind(RESULT, CHECK, "A model beside the result, such as the last policy, could not be saved."),
     "stopped_ending": Kind(RESULT, CHECK, "Half of the samples no longer end.", True),
     "worse_than_start": Kind(RESULT, CHECK, "The result scores below the initial policy.", True),

@@ -18,7 +18,7 @@ def warn_if_untrained(model: Artifact) -> None:
     manifest = model.manifest
     problem = f"{model.named} holds the initial policy of its run, without any of that run's training"
     if _kept_iteration(model) == 0:
-        notify(CODE, f"{problem}. To use the run's result, name the run's directory")
+        notify(CODE, f"{problem}. To use the run's result, name {Path(model.path).resolve().parent}")
         return
     stage = STAGES.get(str(manifest.get("stage")))
     if stage is None:
