@@ -160,12 +160,12 @@ def test_the_result_its_gain_and_its_warnings(name, stage):
     assert metrics["eval_kl"] == pytest.approx(job.kls[job.result])
     assert metrics["eval_truncated"] == fmean(job.text(job.result, i).endswith(CUT) for i in range(N))
     assert ("because" in outcome.reason) == (job.result < 4)
-    assert selection_entry(monitor.config, monitor.state, outcome)["routine"] == (job.result == 4)
+    assert selection_entry(monitor.config, monitor.state, outcome, {})["routine"] == (job.result == 4)
     warnings = {notice.name for notice in notices.affecting_result(notices.handler.notices)}
     assert warnings == set(job.alarms.split())
     if name in HEALTHY:
         assert not any("hacking" in notice.message for notice in notices.handler.notices)
-        assert not selection_entry(monitor.config, monitor.state, outcome)["collapsed"]
+        assert not selection_entry(monitor.config, monitor.state, outcome, {})["collapsed"]
 
 
 @pytest.mark.parametrize("name", JOBS)
@@ -190,7 +190,7 @@ def test_the_advised_options_deliver_the_last_policy(name):
 def test_a_collapse_is_recorded_also_if_the_user_asks_for_the_last_policy(stage):
     outcome, monitor = replay(BROKEN["blanks"], stage, result="last")
     assert outcome.iteration == 4
-    assert selection_entry(monitor.config, monitor.state, outcome)["collapsed"]
+    assert selection_entry(monitor.config, monitor.state, outcome, {})["collapsed"]
 
 
 def test_a_last_policy_with_a_caveat_is_not_routine():
@@ -259,7 +259,7 @@ def test_the_responses_of_the_last_policy_do_not_pass_for_those_of_its_average(t
 def test_a_run_that_recovers_from_a_divergence_has_not_collapsed():
     outcome, monitor = replay(Job(mixed((0, 1, 0, 0, 0), loop), gains=(0, -3, 1, 2, 3)))
     assert "diverged" in monitor.state.raised
-    assert not selection_entry(monitor.config, monitor.state, outcome)["collapsed"]
+    assert not selection_entry(monitor.config, monitor.state, outcome, {})["collapsed"]
 
 
 def test_a_format_under_a_function_gets_only_a_note():

@@ -45,9 +45,7 @@ class Delivery:
         self.outcome = choose_outcome(self.config, state)
         self.metrics = final_metrics(self.config.selection, state, self.outcome)
         self.kept_policies = self._kept_policies()
-        self.selection = selection_entry(self.config, state, self.outcome)
-        if self.selection is not None:
-            self.selection["kept_policies"] = self.kept_policies
+        self.selection = selection_entry(self.config, state, self.outcome, self.kept_policies)
 
     @property
     def kept_step(self) -> int | None:

@@ -163,7 +163,9 @@ def _has_diverged(state: RlState, measure: str | None) -> bool:
     return DIVERGED in state.raised and not (gain is not None and gain.exceeds(WORSE_ERRORS))
 
 
-def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[str, Any] | None:
+def selection_entry(
+    config: RlConfig, state: RlState, outcome: Outcome, kept_policies: dict[str, int]
+) -> dict[str, Any] | None:
     """The manifest's `selection`: which policy is the result, by which measure, and whether the run has collapsed."""
     if config.selection is None:
         return None
@@ -174,6 +176,7 @@ def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[
         "routine": outcome.is_routine,
         "measure": config.selection.measure,
         "collapsed": has_diverged or any(name in COLLAPSE for name in outcome.faults),
+        "kept_policies": kept_policies,
     }
 
 
