@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rlhf_cli.common.files import read_object
 from rlhf_cli.common.notices import notify, stored_notices
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.store.artifacts import Artifact
-from rlhf_cli.store.layout import MANIFEST
+from rlhf_cli.store.policies import kept_iteration
 
 CODE = "untrained_input"
 
@@ -17,7 +16,7 @@ def warn_if_untrained(model: Artifact) -> None:
     """Check a model that a run has made. A merged or exported model passes the warning on."""
     manifest = model.manifest
     problem = f"{model.named} holds the initial policy of its run, without any of that run's training"
-    if _kept_iteration(model) == 0:
+    if model.is_local and kept_iteration(Path(model.path)) == 0:
         notify(CODE, f"{problem}. To use the run's result, name {Path(model.path).resolve().parent}")
         return
     stage = STAGES.get(str(manifest.get("stage")))
@@ -28,14 +27,3 @@ def warn_if_untrained(model: Artifact) -> None:
         notify(CODE, f"{problem}. `rlhf status` says why, and the run's last_policy/ is the trained one")
     elif inherits:
         notify(CODE, f"{model.named} was made from the initial policy of an RL run, without any of that run's training")
-
-
-def _kept_iteration(model: Artifact) -> int | None:
-    """Return the iteration of a policy beside a run's result, such as best_policy/, if the run has recorded it."""
-    if not model.is_local:
-        return None
-    folder = Path(model.path).resolve()
-    match read_object(folder.parent / MANIFEST):
-        case {"selection": {"kept_policies": dict(iterations)}}:
-            return iterations.get(folder.name)
-    return None

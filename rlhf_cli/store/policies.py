@@ -1,4 +1,4 @@
-"""The policies that an entry of `evaluate.policies` stands for: a sweep's runs, a run's checkpoints. Without torch."""
+"""The policies of a sweep or a run, such as its checkpoints, and the step that each is from. Without torch."""
 
 from __future__ import annotations
 
@@ -42,6 +42,15 @@ def origin_of(policy: str | Path) -> Origin | None:
     metrics = (read_manifest(run_dir).get("metrics") or {}) if run_dir else {}
     steps = [metrics[name] for name in ("best_iteration", "iterations", "best_step", "steps") if name in metrics]
     return Origin(run_dir.resolve(), int(steps[0])) if run_dir and steps else None
+
+
+def kept_iteration(policy: Path) -> int | None:
+    """Return the iteration of a policy beside a run's result, such as best_policy/, if the run has recorded it."""
+    folder = policy.resolve()
+    match read_object(folder.parent / MANIFEST):
+        case {"selection": {"kept_policies": dict(iterations)}}:
+            return iterations.get(folder.name)
+    return None
 
 
 def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
