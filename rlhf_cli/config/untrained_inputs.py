@@ -17,7 +17,7 @@ def warn_if_untrained(model: Artifact) -> None:
     manifest = model.manifest
     problem = f"{model.named} holds the initial policy of its run, without any of that run's training"
     if model.is_local and kept_iteration(Path(model.path)) == 0:
-        notify(CODE, f"{problem}. To use the run's result, name {Path(model.path).resolve().parent}")
+        notify(CODE, f"{problem}. For the run's result, use {Path(model.path).resolve().parent}")
         return
     stage = STAGES.get(str(manifest.get("stage")))
     if stage is None:

@@ -174,7 +174,7 @@ def test_a_stage_warns_of_a_best_policy_that_is_the_initial_one(raft, learnt, tm
     for count, path in enumerate([learnt, learnt / "best_policy", link]):
         checked(compose_stage("generate", [f"model.path={path}", f"data.path={raft.prompts}"]))
         assert sum(notice.name == "untrained_input" for notice in notice_handler.notices) == count
-    assert notice_handler.notices[-1].message.endswith(f"name {learnt}")
+    assert notice_handler.notices[-1].message.endswith(f"use {learnt}")
 
 
 def test_models_beside_and_what_was_said(raft: Runs, learnt: Path) -> None:
