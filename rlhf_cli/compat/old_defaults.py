@@ -25,7 +25,9 @@ class OldDefaults(NamedTuple):
     reward_source: dict[str, Any]
 
 
+OPTIONS_0_8: Rows = []
 OPTIONS_0_7: Rows = [
+    *OPTIONS_0_8,
     (EVERY_STAGE, "generation.vllm.tensor_parallel", 1),
     (EVERY_STAGE, "generation.vllm.offload_trainer", False),
 ]
@@ -91,4 +93,5 @@ BY_RELEASE = {
     "0.5.0": OldDefaults(OPTIONS_0_5, FILES_0_5, {"max_length": 2048}),
     "0.6.0": OldDefaults(OPTIONS_0_6, FILES_0_6, {}),
     "0.7.0": OldDefaults(OPTIONS_0_7, [], {}),
+    "0.8.0": OldDefaults(OPTIONS_0_8, [], {}),
 }

@@ -39,7 +39,8 @@ class ReleaseRules(NamedTuple):
     trains_one_epoch: bool = True
 
 
-RULES_0_6 = ReleaseRules(scales_truncation_margin=False, generates_ahead=False, trains_one_epoch=False)
+RULES_0_8 = ReleaseRules()
+RULES_0_6 = RULES_0_8._replace(scales_truncation_margin=False, generates_ahead=False, trains_one_epoch=False)
 RULES_0_5 = RULES_0_6._replace(
     large_policy_rate=3e-5 * 576 / 4096,
     scales_reward_model_rate=False,
@@ -50,4 +51,4 @@ RULES_0_5 = RULES_0_6._replace(
     limits_decide_in_ppo=False,
     more_raft_limits=("length_drift",),
 )
-BY_RELEASE = {None: ReleaseRules(), "0.7.0": ReleaseRules(), "0.6.0": RULES_0_6, "0.5.0": RULES_0_5}
+BY_RELEASE = {None: ReleaseRules(), "0.8.0": RULES_0_8, "0.7.0": RULES_0_8, "0.6.0": RULES_0_6, "0.5.0": RULES_0_5}
