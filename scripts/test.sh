@@ -34,7 +34,9 @@ if python -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
     zensical build --strict --clean
 fi
 # Without its cache, mypy takes over a minute of one core, so it runs beside the tests. Its report comes last.
-exec 3< <(mypy 2>&1)
+mypy_report="$(mktemp)"
+trap 'rm -f "$mypy_report"' EXIT
+mypy >"$mypy_report" 2>&1 &
 mypy_pid=$!
 status=0
 marks='not exhaustive and not slow_tier'
@@ -43,11 +45,11 @@ for argument in "$@"; do
         marks='not exhaustive'
     fi
 done
-"${pytest[@]}" -m "$marks" "$@" 3<&- || status=$?
-cat <&3
+"${pytest[@]}" -m "$marks" "$@" || status=$?
+wait "$mypy_pid" || status=$?
+cat "$mypy_report"
 if [[ "$marks" == *slow_tier ]]; then
     echo "not run: the slow tests, and those with ranks outside tests/core_runs.txt (scripts/test.sh --slow)"
 fi
 echo "$exhaustive"
-wait "$mypy_pid"
 exit "$status"
