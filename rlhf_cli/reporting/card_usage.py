@@ -97,23 +97,15 @@ def _text_inputs(folder: Path, manifest: Mapping[str, Any], arguments: Mapping[s
     """Return the code that tokenizes a conversation, or plain text if the model was trained on that."""
     has_chat = bool(stored_templates(folder)) and manifest.get("template") != "none"
     if has_chat and not (manifest.get("reward") or {}).get("labels"):
-        return _chat_inputs(manifest, arguments, scores)
+        return _chat_inputs(arguments, scores)
     if scores:
         return ['inputs = tokenizer("The text to score." + tokenizer.eos_token, return_tensors="pt")']
     return ['inputs = tokenizer("Once upon a time", return_tensors="pt")']
 
 
-def _chat_inputs(manifest: Mapping[str, Any], arguments: Mapping[str, Any], scores: bool) -> list[str]:
+def _chat_inputs(arguments: Mapping[str, Any], scores: bool) -> list[str]:
     options = [] if scores else ["add_generation_prompt=True"]
     options += [f"{name}={value!r}" for name, value in arguments.items()]
     chat = f"chat = [{QUESTION}, {RESPONSE}]" if scores else f"chat = [{QUESTION}]"
-    if not (manifest.get("template_options") or {}).get("add_special_tokens"):
-        options += ["return_dict=True", 'return_tensors="pt"']
-        return [chat, f"inputs = tokenizer.apply_chat_template(chat, {', '.join(options)})"]
-    return [
-        chat,
-        f"text = tokenizer.apply_chat_template(chat, {', '.join([*options, 'tokenize=False'])})",
-        'if tokenizer.bos_token_id in tokenizer("").input_ids[:1]:  # training added a missing BOS token',
-        "    text = tokenizer.bos_token + text.removeprefix(tokenizer.bos_token)",
-        'inputs = tokenizer(text, add_special_tokens=False, return_tensors="pt")',
-    ]
+    options += ["return_dict=True", 'return_tensors="pt"']
+    return [chat, f"inputs = tokenizer.apply_chat_template(chat, {', '.join(options)})"]

@@ -20,6 +20,7 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from rlhf_cli.common.files import check_space, digest_tree
 from rlhf_cli.common.notices import notify
+from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.architecture import plain_model
@@ -115,8 +116,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
 
     is_reward_model = is_classifier(merged.config)
     template = find_template(inputs)
-    if is_reward_model:
-        keep_score_token(inputs, merged.config, template)
+    keep_input_format(inputs, merged.config, template)
     with conversions_on_disk(run_dir):
         save_model(
             merged.config,
@@ -325,16 +325,16 @@ def find_template(inputs: MergeInputs) -> Template | None:
         return None
 
 
-def keep_score_token(inputs: MergeInputs, config: PretrainedConfig, template: Template | None) -> None:
-    """Change the merged reward model's config and tokenizer so that it is read at the adapter's token."""
+def keep_input_format(inputs: MergeInputs, config: PretrainedConfig, template: Template | None) -> None:
+    """Give the merged model's config and tokenizer the adapter's template and, for a reward model, its scored token."""
     tokenizer = inputs.tokenizer
-    adapter = Artifact(str(inputs.adapter), str(inputs.adapter), inputs.manifest, is_adapter=True)
-    token = find_score_token(adapter, config, tokenizer)
-    store_score_token(config, token)
-    # Adapters of release 0.1.0 were saved with the plain template.
-    if inputs.manifest and template is not None and (template.name != "none" or tokenizer.chat_template):
-        scored = token.saved_templates(template, tokenizer.special_tokens_map)
-        tokenizer.chat_template = scored or tokenizer.chat_template
+    token = None
+    if is_classifier(config):
+        adapter = Artifact(str(inputs.adapter), str(inputs.adapter), inputs.manifest, is_adapter=True)
+        token = find_score_token(adapter, config, tokenizer)
+        store_score_token(config, token)
+    if inputs.manifest and template is not None:  # earlier releases saved the template without BOS or the scored token
+        tokenizer.chat_template = saved_template(template, tokenizer, token)
 
 
 def describe(model: PeftModel, config: MergeConfig) -> str:

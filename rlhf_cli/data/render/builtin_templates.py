@@ -5,6 +5,12 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 KEEPS_TRANSCRIPTS = "keeps_transcripts"  # among the template options in a manifest
+# The first line of a saved template whose BOS token training added, by the text after that token. Many SentencePiece
+# tokenizers put a space before a text, but not after a special token. Jinja trims the line break.
+BOS_STATEMENTS = {
+    "": "{# BOS as in training #}{% if bos_token %}{{ bos_token }}{% endif %}\n",
+    " ": "{# BOS as in training #}{% if bos_token %}{{ bos_token + ' ' }}{% endif %}\n",
+}
 
 
 class Template(NamedTuple):
@@ -12,12 +18,13 @@ class Template(NamedTuple):
 
     Attributes:
         name: A built-in name, "tokenizer" or "file".
-        jinja: The source, which is saved as the tokenizer's chat template.
+        jinja: The source, without any of `BOS_STATEMENTS`, so that it is the same in every stage.
         stop: Strings other than EOS that end a response.
         arguments: Variables for the template, such as `enable_thinking`.
         add_special_tokens: Add the BOS and EOS tokens that the template does not render itself.
         tool_use_jinja: The tokenizer's separate template for conversations with tools, if it has one.
         drops_marks: `none` joins the turns of a transcript without their marks, for a model that was trained so.
+        bos_text: The text of the BOS statement that the source had, if any.
     """
 
     name: str
@@ -27,6 +34,7 @@ class Template(NamedTuple):
     add_special_tokens: bool = True
     tool_use_jinja: str | None = None
     drops_marks: bool = False
+    bos_text: str = ""
 
     def __hash__(self) -> int:
         return hash((self.name, self.jinja))
@@ -52,7 +60,8 @@ class Template(NamedTuple):
     @property
     def identity(self) -> tuple[Any, ...]:
         """Its part of the digest of tokenized data. `drops_marks` is a variant of the parser, and not in it."""
-        return self.name, self.jinja, self.stop, self.arguments, self.add_special_tokens, self.tool_use_jinja
+        parts = (self.name, self.jinja, self.stop, self.arguments, self.add_special_tokens, self.tool_use_jinja)
+        return (*parts, self.bos_text) if self.bos_text else parts  # the digests of stored runs lack it
 
     @property
     def manifest_entries(self) -> dict[str, Any]:
@@ -61,6 +70,13 @@ class Template(NamedTuple):
         if self.keeps_transcripts:
             options[KEEPS_TRANSCRIPTS] = True
         return {"template": self.name, "template_options": options}
+
+
+def without_bos(jinja: str) -> str:
+    """A saved template as it was before it got a BOS statement."""
+    for statement in BOS_STATEMENTS.values():
+        jinja = jinja.removeprefix(statement)
+    return jinja
 
 
 # LMFlow's layout of HH dialogues: no line break between turns. A prompt ends with "###Assistant:", so that the blank

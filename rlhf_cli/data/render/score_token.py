@@ -140,7 +140,7 @@ def tokenize_for_training(
     if token.reads_as_text(template, is_conversation=True):
         template = template._replace(add_special_tokens=True)
     elif token.rule == "eos" or token.reads_as_rendered(template, encoder.tokenizer.special_tokens_map):
-        encoder = encoder._replace(bos_id=None)
+        encoder = encoder if template.bos_text else encoder._replace(bos_id=None)
     else:
         return scored
     escaped = list(map(response_escaper(encoder.tokenizer, template).row, rows))

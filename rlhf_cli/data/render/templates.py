@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from rlhf_cli.data.parse.messages import RESERVED_ARGUMENTS
-from rlhf_cli.data.render.builtin_templates import KEEPS_TRANSCRIPTS, TEMPLATES, Template
+from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS, KEEPS_TRANSCRIPTS, TEMPLATES, Template, without_bos
 from rlhf_cli.data.render.renderer import ANSWER, ASKED, CALL, CALLING, MARK, RESULT, TOOL, Renderer, renderer_for
 from rlhf_cli.data.render.turns import join_prefills
 from rlhf_cli.data.rows import Message
@@ -65,9 +65,10 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
         template = _tokenizer_template(tokenizer)
     else:
         template = named_template(choice)
+    template = _split_off_bos(template, tokenizer)
 
     arguments: dict[str, Any] = {}
-    add_special_tokens = template.is_builtin
+    add_special_tokens = template.is_builtin or bool(template.bos_text)
     if stored_name == template.name or (stored_name, template.name) == (FILE, "tokenizer"):
         inherited = stored.get("template_options") or {}
         arguments = inherited.get("chat_template_kwargs", {})
@@ -114,6 +115,18 @@ def _tokenizer_template(tokenizer: Any) -> Template:
     if not jinja:
         raise ModelError(f"data.template=tokenizer: the model's tokenizer has no chat template; {ADVICE}")
     return Template("tokenizer", jinja, tool_use_jinja=named.get("tool_use"))
+
+
+def _split_off_bos(template: Template, tokenizer: Any) -> Template:
+    """Turn a saved template back into that of its run, which may be a built-in one."""
+    for space, statement in BOS_STATEMENTS.items():
+        if template.jinja.startswith(statement):
+            return template._replace(
+                jinja=without_bos(template.jinja),
+                tool_use_jinja=template.tool_use_jinja and without_bos(template.tool_use_jinja),
+                bos_text=tokenizer.bos_token + space if tokenizer.bos_token else "",
+            )
+    return template
 
 
 def _file_template(path: Path) -> Template:

@@ -151,7 +151,7 @@ def _with_ends(
     """Join the tokens of a sequence's segments, with the special tokens that the purpose adds at both ends."""
     is_conversation = isinstance(row, DialogueRow)
     if purpose == "published_reward" and is_conversation:
-        return _join(encoder, parts, bos=False, eos=False)
+        return _join(encoder, parts, bos=bool(template.bos_text), eos=False)
     if purpose == "published_text":
         before, after = (np.array(ids, np.int32) for ids in encoder.affixes)
         if np.array_equal(parts[0][0][: len(before)], before):  # a template has rendered BOS
@@ -160,7 +160,8 @@ def _with_ends(
         return _join(encoder, parts, bos=False, eos=not any(len(ids) for ids, _ in parts))  # a model needs one token
     has_end = purpose in ("sft", "dpo") and _ends_turn(encoder, template, sequence[-1].text, parts[-1][0])
     needs_eos = purpose != "prompt" and not has_end
-    return _join(encoder, parts, bos=template.add_special_tokens or not is_conversation, eos=needs_eos)
+    needs_bos = template.add_special_tokens or bool(template.bos_text) or not is_conversation
+    return _join(encoder, parts, bos=needs_bos, eos=needs_eos)
 
 
 def _with_images(
@@ -234,7 +235,8 @@ def row_sequences(
             return prompt_segments(renderer, row.messages, tools)
         if purpose in PUBLISHED and rendered_prompt(renderer, row.messages[:-1]) is None:
             notes = renderer.check(row.messages, tools)
-            return Rendered([[Segment(renderer.text(join_prefills(row.messages), tools), True)]], tuple(notes))
+            text = template.bos_text + renderer.text(join_prefills(row.messages), tools)
+            return Rendered([[Segment(text, True)]], tuple(notes))
         if purpose in ("reward", *PUBLISHED):
             return scored_segments(renderer, row.messages, tools, row.num_context)
         found = training_segments(renderer, row.messages, tools, row.num_context, loss_on == "all", is_token_boundary)

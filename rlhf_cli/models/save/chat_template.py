@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from rlhf_cli.common.files import write_text
+from rlhf_cli.data.render.builtin_templates import without_bos
 from rlhf_cli.models.save.base import (
     PROCESSOR_FILES,
     PROCESSOR_TEMPLATE,
@@ -60,7 +61,8 @@ def update_processor_templates(base: Path, directory: Path) -> None:
     if (directory / TEMPLATE_FOLDER).is_dir():  # transformers rejects the two together
         remove_files(directory, [PROCESSOR_TEMPLATE])
     templates = stored_templates(directory)
-    if templates == stored_templates(base) or DEFAULT not in templates:
+    sources = {name: without_bos(jinja) for name, jinja in templates.items()}  # a processor adds BOS itself
+    if stored_templates(base) in (templates, sources) or DEFAULT not in templates:
         return
     for path in find_files(directory, (PROCESSOR_TEMPLATE, *PROCESSOR_FILES)):
         with edited(path) as settings:

@@ -1,7 +1,7 @@
 """Make the tokenizer files of an export give the prompts of training without the run's manifest.
 
-A run's template arguments and its BOS token are recorded in the manifest, which other programs do not read. So they
-become the first statements of the exported template.
+A run's template arguments are recorded in the manifest, which other programs do not read. So they become the first
+statements of the exported template. It is built anew, which also gives BOS to a model that was saved without it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS
 from rlhf_cli.data.render.renderer import renderer_for
+from rlhf_cli.data.render.saved_template import bos_statement
 from rlhf_cli.models.save.base import PROCESSOR_FILES, PROCESSOR_TEMPLATE, TOKENIZER_CONFIG, edited, find_files
 from rlhf_cli.models.save.chat_template import DEFAULT, replace_templates
 from rlhf_cli.models.tokenizer import load_tokenizer
@@ -28,7 +30,8 @@ def prepare_for_transformers(source: Source, folder: Path) -> list[str]:
     ]
     if source.template.name == "none" and not source.tokenizer.chat_template:
         return []
-    _write_templates(source, folder, lines, keep_images=source.template.name == "tokenizer")
+    bos = bos_statement(source.template, source.tokenizer)
+    _write_templates(source, folder, bos, lines, keep_images=source.template.name == "tokenizer")
     tokenizer = load_tokenizer(folder, trust_remote_code=source.settings.trust_remote_code)
     for name, expected in source.prompts().items():
         chat = [message.as_dict() for message in CONVERSATIONS[name][:-1]]
@@ -46,7 +49,8 @@ def prepare_for_converter(source: Source, folder: Path) -> None:
         arguments["eos_token"] = tokenizer.eos_token
     lines = [_assignment(name, value) for name, value in arguments.items()]
     lines += [f"{{% set {name} = not_set_in_training %}}" for name in _unwanted_server_arguments(source)]
-    _write_templates(source, folder, lines)
+    bos = bos_statement(source.template, tokenizer) and BOS_STATEMENTS[""]  # llama.cpp adds SentencePiece's space
+    _write_templates(source, folder, bos, lines)
 
     with edited(folder / TOKENIZER_CONFIG) as settings:
         # The file gets this entry only if it is stated, and llama.cpp and Ollama have different defaults.
@@ -76,18 +80,15 @@ def _unwanted_server_arguments(source: Source) -> list[str]:
     ]
 
 
-def _write_templates(source: Source, folder: Path, statements: list[str], keep_images: bool = False) -> None:
-    """Replace all chat templates in a directory with those of training, each preceded by `statements`.
+def _write_templates(source: Source, folder: Path, bos: str, statements: list[str], keep_images: bool = False) -> None:
+    """Replace all chat templates in a directory with those of training, each preceded by `bos` and `statements`.
 
     Args:
         keep_images: Do not replace a processor's template for images with one for text only.
     """
-    question = CONVERSATIONS[next(iter(source.prompts()))][:-1]
     # The line break after a statement is trimmed. It keeps the template's first line at the start of a line.
     arguments = "".join(f"{statement}\n" for statement in statements)
-    prelude = arguments
-    if source.adds_bos and not source.renderer.prompt(question).startswith(source.renderer.bos):
-        prelude = "{% if bos_token %}{{ bos_token }}{% endif %}\n" + arguments
+    prelude = bos + arguments
     templates = {DEFAULT: source.template.jinja, "tool_use": source.template.tool_use_jinja}
     replace_templates(folder, {name: prelude + jinja for name, jinja in templates.items() if jinja})
     for path in find_files(folder, (PROCESSOR_TEMPLATE, *PROCESSOR_FILES)):  # a wrapper's processor has its own copy

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import check_space
+from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.score_token import SKIPS_PAD, TOKEN
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.foreign_head import SCALE
@@ -86,10 +87,5 @@ class ModelWriter:
 
     def chat_template(self) -> str | dict[str, str] | None:
         """The chat template to save, so that the tokenizer writes dialogues as they were trained."""
-        template, tokenizer = self.bundle.template, self.bundle.tokenizer
-        if template.name == "none" and not tokenizer.chat_template:
-            return None
-        token = self.bundle.score_token
-        if self.is_reward_model and (scored := token.saved_templates(template, tokenizer.special_tokens_map)):
-            return scored
-        return tokenizer.chat_template if template.name == "tokenizer" else template.jinja
+        token = self.bundle.score_token if self.is_reward_model else None
+        return saved_template(self.bundle.template, self.bundle.tokenizer, token)
