@@ -46,8 +46,8 @@ class Row(NamedTuple):
         source: Its location for messages, such as "a.jsonl:17". Nothing parses it.
         kind: The type that the file declares (LMFlow's "type", or DOCUMENT), or None.
         line: The number of its first line in the file, or of the row where there are no lines; from 1.
-        storage: "table" if every cell is a string (CSV, TSV, Excel); "arrow" if the objects of a column are padded
-            with nulls to the same keys (Parquet, Hub datasets); "strings" if such a file holds them as JSON text.
+        storage: "table" if every cell is a string (CSV, TSV, Excel); "arrow" for Parquet and the `datasets` library;
+            "strings" if such a file holds its messages as JSON text.
         unnamed: The cells of a table's columns without a name, which are not read.
         folder: Where the relative paths of its images start.
         read_image: Reads the image parts of its messages. None rejects them.

@@ -40,8 +40,8 @@ CALL = {"type": "function", "function": FUNCTION}
 TOOL = {"type": "function", "function": {"name": "f"}}
 
 
-def parse(values: dict[str, Any], storage: str = "plain") -> Any:
-    row = normalize_columns(Row(values, "a:1", storage=storage))
+def parse(values: dict[str, Any]) -> Any:
+    row = normalize_columns(Row(values, "a:1"))
     return parse_row(row, detect_format(row))
 
 
@@ -115,13 +115,6 @@ def test_tools_columns() -> None:
     for tools, unused in (([TOOL], []), ("a hammer", ["tools"])):
         row = Row({"prompt": "q", "response": "a", "tools": tools}, "a:1")
         assert other_columns(row, "text2text", parse_row(row, "text2text")) == unused
-
-
-def test_nulls_are_removed_only_where_arrow_added_them() -> None:
-    call = {"function": {"name": "f", "arguments": {"x": 1, "y": None}}}
-    values = {"messages": [QUESTION, {"role": "assistant", "content": None, "tool_calls": [call]}]}
-    assert parse(values, "arrow").messages[1].tool_calls == (CALL,)
-    assert parse(values).messages[1].tool_calls[0]["function"]["arguments"] == {"x": 1, "y": None}
 
 
 def test_prompts_are_read_back_as_they_were_written() -> None:

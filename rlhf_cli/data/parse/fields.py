@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from rlhf_cli.data import rows
-from rlhf_cli.data.parse.literals import LostContent, parse_literal, without_nulls
+from rlhf_cli.data.parse.literals import LostContent, parse_literal
 from rlhf_cli.data.parse.messages import (
     is_message,
     parse_flag,
@@ -141,8 +141,6 @@ class Fields(rows.Row):
         columns = self.others(*names, TRANSCRIPT)
         if not columns.get(TOOLS) and (tools := self._fallback_tools(columns)):
             columns[TOOLS] = tools
-        if TOOLS in columns:
-            columns[TOOLS] = self._without_padding(columns[TOOLS])
         _, arguments = template_inputs(columns, self.source)  # fails now rather than when the row is rendered
         if THINKING in columns and (thinks := parse_flag(columns[THINKING])) is not None:
             columns[TEMPLATE_ARGUMENTS] = {THINKING: thinks} | (arguments or {})
@@ -236,7 +234,7 @@ class Fields(rows.Row):
             raise self._wrong(name, "not a list of messages", value)
         parse = parse_prompt if name == "prompt" else parse_messages
         column = find_column(self.values, name) or name
-        messages = parse(self._without_padding(value), self.source, column, self.read_image)
+        messages = parse(value, self.source, column, self.read_image)
         if not messages:
             raise self._wrong(name, "empty", value)
         return system + messages
@@ -267,7 +265,7 @@ class Fields(rows.Row):
         answers: list[Answer] = []
         for response in given:
             if isinstance(response, list) and response and all(map(is_message, response)):
-                answers.append(self._ranked_messages(self._without_padding(response)))
+                answers.append(self._ranked_messages(response))
             elif (text := as_text(response)) is not None:
                 answers.append((response_message(text),) if self.has_hh_prompt else text)
             else:
@@ -332,10 +330,6 @@ class Fields(rows.Row):
             except ValueError:
                 raise self._wrong("history", "not valid JSON", value) from None
         return value if isinstance(value, list) else None
-
-    def _without_padding(self, value: Any) -> Any:
-        """Without the nulls that Arrow adds to give all objects of a column the same keys."""
-        return without_nulls(value) if self.storage == "arrow" else value
 
     def _numbers(self, name: str, values: Any) -> tuple[float, ...]:
         ok = isinstance(values, list) and all(

@@ -14,7 +14,6 @@ from rlhf_cli.data.parse.benchmarks import BENCHMARK, from_labelled_pair, from_r
 from rlhf_cli.data.parse.blocks import first_object
 from rlhf_cli.data.parse.fields import ALIASES, MESSAGE_FIELDS, find_column
 from rlhf_cli.data.parse.formats import KTO_TAG, SHAPES, fitting_formats, normalize_columns
-from rlhf_cli.data.parse.literals import without_nulls
 from rlhf_cli.data.parse.messages import is_conversation, is_message
 from rlhf_cli.data.parse.nested_columns import with_nested_values
 from rlhf_cli.data.parse.nested_text import nested_value, role_of
@@ -195,8 +194,7 @@ def _from_gemini(values: Values, row: Row) -> Values:
         if system := values.get(column):
             others["system"] = _joined(system.get("parts") if isinstance(system, dict) else system, column, row)
     if isinstance(values.get(TOOLS), list):
-        tools = without_nulls(values[TOOLS]) if row.storage == "arrow" else values[TOOLS]
-        others[TOOLS] = [function for tool in tools for function in _gemini_functions(tool)]
+        others[TOOLS] = [function for tool in values[TOOLS] for function in _gemini_functions(tool)]
     completions = values.get("completions")
     if not (isinstance(completions, list) and all(isinstance(entry, dict) for entry in completions)):
         return others | {"messages": contents}

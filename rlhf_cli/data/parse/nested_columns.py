@@ -30,9 +30,8 @@ def with_nested_values(row: Row, columns: Collection[str], reads_rankings: bool)
     found = _conversations(row, {column: text for column, text in texts.items() if column in columns})
     if reads_rankings:
         found |= _ranking(row, {column: text for column, text in texts.items() if column not in found})
-    if found and row.storage == "arrow":  # the nulls in JSON text are no padding
-        nested = {c: without_nulls(v) for c, v in row.values.items() if c == TOOLS or are_messages(v)}
-        row = row._replace(values=row.values | nested, storage="strings")
+    if found and row.storage == "arrow":
+        row = row._replace(storage="strings")
     return _with_tools(row._replace(values=row.values | found, decoded=tuple((c, texts[c]) for c in found)))
 
 

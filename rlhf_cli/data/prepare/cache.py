@@ -30,8 +30,8 @@ INFO = "info.json"
 # Columns of end positions, which begin with a 0, and the column that they index.
 ENDS_IN = {"offsets": "input_ids", "groups": "ranks", "image_offsets": "image_digests"}
 # The parser version, part of every entry's name. Raise it when the same files and settings give other tokens.
-READING = 6
-COMPARABLE_READINGS = ("3", "4", "5")  # of releases 0.3.0 to 0.7.0, whose digests are computed as today
+READING = 7
+COMPARABLE_READINGS = ("3", "4", "5", "6")  # of releases 0.3.0 to 0.8.0, whose digests are computed as today
 # Options that are not in an entry's digest by name. Files, images, template and filters enter it by content, and the
 # others do not change the tokens. Every other option of `data` is in it.
 BESIDE_TOKENS = {

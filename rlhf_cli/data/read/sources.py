@@ -21,10 +21,11 @@ from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
 from rlhf_cli.data.read.json_files import read_json
+from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
 from rlhf_cli.data.read.tables import ARROW_BATCH_ROWS, count_parquet_rows, read_delimited, read_parquet, rows_that_fit
 from rlhf_cli.data.read.workbooks import read_workbook
-from rlhf_cli.data.rows import MAX_NESTING, Row, RowError, is_too_deep
+from rlhf_cli.data.rows import MAX_NESTING, TOOLS, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
@@ -422,9 +423,10 @@ def _dataset_rows(source: Source, options: ReadOptions) -> Rows:
     """Rows are decoded by the library, since a feature such as Json is not stored as it is read."""
     tables = source.hub.with_format("arrow").iter(ARROW_BATCH_ROWS)
     verdicts = (fits for table in tables for fits in rows_that_fit(table, options))
+    unpadded = padding_remover(source.hub.data.schema, options.tool_names)
     for number, (values, fits) in enumerate(zip(hub.without_decoding(source.hub), verdicts, strict=True), start=1):
         where = f"{source.path} row {number}"
-        yield Row(dict(values), where, line=number, storage="arrow") if fits else options.too_large(where)
+        yield Row(unpadded(values), where, line=number, storage="arrow") if fits else options.too_large(where)
 
 
 def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
@@ -435,6 +437,7 @@ def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
         max_row_size=sys.maxsize - 1 if limit is None else max(1, int(limit * MEGABYTE)),
         column_names=frozenset(name.strip().lower() for name in names),
         mapped_names=frozenset(name.strip().lower() for name in columns.values()),
+        tool_names=TOOL_NAMES | {columns.get(TOOLS, TOOLS).rpartition(".")[2].strip().lower()},
         sheet=source.sheet,
         warn=source.warn,
     )

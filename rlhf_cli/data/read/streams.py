@@ -41,6 +41,7 @@ class ReadOptions:
         max_row_size: Characters in one row (`data.max_row_mb`).
         column_names: Lowercase names that a header is likely to have.
         mapped_names: Those of them that `data.columns` names.
+        tool_names: Lowercase names of the columns and fields that hold tools.
         sheet: The sheet of a workbook, or None for its only one.
         warn: Receives remarks about the file that the user should see; see `Source.warn`.
     """
@@ -48,6 +49,7 @@ class ReadOptions:
     max_row_size: int
     column_names: frozenset[str]
     mapped_names: frozenset[str]
+    tool_names: frozenset[str]
     sheet: str | None
     warn: Callable[..., None]
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, INVISIBLE, find_header, warn_of_title
+from rlhf_cli.data.read.padding import padding_remover
 from rlhf_cli.data.read.streams import (
     FENCE,
     FENCE_ADVICE,
@@ -323,9 +324,10 @@ def read_parquet(file: Path, options: ReadOptions) -> Rows:
             number = 0
             read = options.column_names | JSON_COLUMNS
             with_json = [c for c in table.schema_arrow if ARROW_JSON in str(c.type) and c.name.lower() in read]
+            unpadded = padding_remover(table.schema_arrow, options.tool_names)
             for batch in _batches(file, table):
                 verdicts = rows_that_fit(batch, options)
-                stored = (batch if all(verdicts) else batch.filter(verdicts)).to_pylist()
+                stored = map(unpadded, (batch if all(verdicts) else batch.filter(verdicts)).to_pylist())
                 values = (row | {c.name: _from_json(row[c.name], c.type) for c in with_json} for row in stored)
                 for fits in verdicts:
                     number += 1
