@@ -15,10 +15,11 @@ from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
+from rlhf_cli.data.prepare.text import CutsEos
 from rlhf_cli.data.prepare.tokenized import TextFirst
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import PromptDataConfig, RlConfig, StageConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, PromptDataConfig, RlConfig, StageConfig
 from rlhf_cli.options.schema.data import TextDataConfig
 from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 
@@ -36,6 +37,9 @@ class ResumedRun(NamedTuple):
 
 def options_as_started(data: Any, run_dir: Path) -> Any:
     """Return the data options with which the run has read its rows so far. All ranks call it."""
+    truncates_scored_rows = isinstance(data, ComparisonDataConfig) and data.overlong == "truncate"
+    if truncates_scored_rows and broadcast_object(started_before(run_dir, "0.9.0")):
+        return replace(data, overlong=CutsEos(data.overlong))
     return with_text_first(data) if broadcast_object(started_before(run_dir, "0.7.0")) else data
 
 

@@ -37,7 +37,7 @@ from rlhf_cli.data.prepare.labels import (
 )
 from rlhf_cli.data.prepare.parallel import Tokenization, cuts_images, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left
-from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
+from rlhf_cli.data.prepare.text import cuts_eos, load_tokens, sequence_limit, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render.score_token import (
     OWN_TOKEN,
@@ -136,7 +136,8 @@ def prepare_comparisons(
         )
         templated = getattr(first, "prompt", None) is not None
         num_last = 0
-        if score_token != OWN_TOKEN and data.overlong == "truncate":
+        cuts_end = purpose == "dpo" or (score_token == OWN_TOKEN and cuts_eos(data))
+        if data.overlong == "truncate" and not cuts_end:
             num_last = max(1, len(scored_ending(encoder, template, score_token))) if templated else 1
         chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless, num_last=num_last))
         to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)}, has_images)
@@ -173,7 +174,7 @@ def fit_sequences(
 
     Args:
         why_useless: Gives a reason to drop an example with these fitted sequences, or None.
-        num_last: How many final tokens survive truncation, for a head that was trained to read them.
+        num_last: How many final tokens survive truncation, for a reward model's head.
     """
     limit = sequence_limit(data)
     is_long = exceeds(example, limit)

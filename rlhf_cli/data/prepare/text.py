@@ -381,10 +381,18 @@ def _find_or_write(
     return entry, load_or_write(entry, bool(survey.places)), survey
 
 
+class CutsEos(str):
+    """A `data.overlong` of "truncate" under which a head that `rlhf rm` made is trained at the last kept word."""
+
+
+def cuts_eos(data: TrainingSourceConfig) -> bool:
+    return isinstance(getattr(data, "overlong", None), CutsEos)
+
+
 def _entry_path(data: TrainingSourceConfig, content: dict[str, Any], template: Template) -> Path:
-    """Return the place of a cache entry. `TextFirst` is a variant of the parser, so it leaves the digest alone."""
+    """Return the place of a cache entry. The variants of the parser leave the digest alone."""
     entry = cache.entry_path(data.cache_dir, content, template)
-    return entry.with_name(f"{entry.name}_text") if is_text_first(data) else entry
+    return entry.with_name(entry.name + "_text" * is_text_first(data) + "_cut" * cuts_eos(data))
 
 
 def write_tokens(

@@ -267,7 +267,7 @@ class PreferenceDataConfig(TrainingSourceConfig):
         "auto", "pairs (paired, or hh for Anthropic's layout) or rankings; auto = detect it from the column names"
     )
     overlong: Literal["drop", "truncate"] = opt(
-        "drop", "drop a row that has a sequence over max_length, or truncate it from the right, which removes its EOS"
+        "drop", "drop a row that has a sequence over max_length, or truncate it from the right; only rm keeps its EOS"
     )
 
 
