@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
+from rlhf_cli.data.render.templates import Template, resolve_template
+from rlhf_cli.data.render.tokenize import rendered_text
 from rlhf_cli.data.shown_images import data_uri
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.client import JsonServer
 from rlhf_cli.reward.columns import columns_of
 from rlhf_cli.reward.environment import episode_arguments
+from rlhf_cli.reward.function.arguments import prompt_messages, rendered_prompt_and_query, source_tokenizer
 from rlhf_cli.reward.judge import Judge
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, check_rewards, group_indices, pack_groups
 
@@ -18,8 +22,9 @@ __all__ = ["HttpSource", "Judge"]  # earlier releases defined Judge here
 
 
 class HttpSource(JsonServer):
-    """POST {"prompts", "responses", "columns"} in batches; the server returns {"rewards": [...]}.
+    """POST {"prompts", "responses", "messages", "query", "columns"} in batches; the server returns {"rewards": [...]}.
 
+    "query" is the only entry that OpenRLHF's server reads (openrlhf/cli/serve_rm.py).
     For data with images the request also has "images": a list of data URIs for each response.
     """
 
@@ -31,6 +36,7 @@ class HttpSource(JsonServer):
         self.batch_size = batch_size
         self.context = context or RunContext()
         self.sends_images = config.images == "read"
+        self.tokenizer = source_tokenizer(config, key)
 
     def calls(self, texts: Sequence[ScoredText]) -> list[slice]:
         """The requests for these texts. Only a group that exceeds the batch size is split."""
@@ -45,6 +51,8 @@ class HttpSource(JsonServer):
             request: dict[str, Any] = {
                 "prompts": [text.plain_prompt for text in batch],
                 "responses": [text.response for text in batch],
+                "messages": [self._messages(text) for text in batch],
+                "query": [self._query(text) for text in batch],
                 "columns": columns_of(batch) | ({"messages": conversations} if conversations else {}),
             }
             if self.sends_images and (self.context.has_images or any(text.images for text in batch)):
@@ -59,3 +67,21 @@ class HttpSource(JsonServer):
                 raise RunFailed(f"{error}. The body: {shown}") from error
             progress(len(batch))
         return rewards
+
+    def _messages(self, text: ScoredText) -> list[dict[str, Any]]:
+        """The conversation with its response. Plain text is the user's message."""
+        text = text if self.sends_images else text.without_images()
+        prompt = prompt_messages(text) if text.prompt else []
+        return [*prompt, *(message.as_dict() for message in text.messages)]
+
+    def _query(self, text: ScoredText) -> str:
+        """The rendered conversation. A response from a file gets its end token, at which a server reads the score."""
+        is_from_file = text.format is None or text.response_ids is None
+        if is_from_file and getattr(self.tokenizer, "chat_template", None) and not isinstance(text.prompt, str):
+            conversation = text.without_images().conversation
+            return rendered_text(conversation, self._template, self.tokenizer.special_tokens_map).rstrip("\n")
+        return rendered_prompt_and_query(text, None)[1]
+
+    @cached_property
+    def _template(self) -> Template:
+        return resolve_template("tokenizer", None, self.tokenizer)

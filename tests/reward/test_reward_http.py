@@ -9,21 +9,26 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import numpy as np
 import pytest
 
 from rlhf_cli import __version__
 from rlhf_cli.cli import main
+from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig, build
 from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.http import HttpSource
-from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.reward.source import ScoredText, response_format
+from tests.support.conversations import say
+from tests.support.handoff_models import Variant, make_tokenizer, write_model
 from tests.support.http_server import Server
 from tests.support.launch_case import until
 
@@ -65,9 +70,32 @@ def refused(url: str, message: str, *args: Any, **options: Any) -> str:
 def test_batches_in_order(server: Server) -> None:
     done: list[int] = []
     assert score(server.url, progress=done.append) == [0, 1, 2, 3, 4]
-    assert server.asked[0] == {"prompts": ["q0", "q1"], "responses": ["", "x"], "columns": {"id": [0, 1]}}
+    assert server.asked[0] == {
+        "prompts": ["q0", "q1"],
+        "responses": ["", "x"],
+        "columns": {"id": [0, 1]},
+        "messages": [[say("user", "q0"), say("assistant", "")], [say("user", "q1"), say("assistant", "x")]],
+        "query": ["q0", "q1x"],
+    }
     assert [len(question["responses"]) for question in server.asked] == done == [2, 2, 1]
     assert server.agents == {f"rlhf-cli/{__version__}"}
+
+
+def test_a_server_gets_the_turns_and_the_query_of_openrlhf(server: Server, tmp_path: Path) -> None:
+    variant = Variant("transformers", "newline")
+    tokenizer = make_tokenizer(variant)
+    chat = [say("system", "be brief"), say("user", "a bird"), say("assistant", "wren")]
+    stored = ScoredText((Message("system", "be brief"), Message("user", "a bird")), "wren")
+    sampled = replace(
+        stored,
+        format=response_format(tokenizer, resolve_template("auto", None, tokenizer)),
+        prompt_ids=np.array(tokenizer.apply_chat_template(chat[:2], add_generation_prompt=True)["input_ids"]),
+        response_ids=np.array(tokenizer.encode("wren<eos>")),
+    )
+    score(server.url, [sampled])
+    score(server.url, [stored], tokenizer=str(write_model(tmp_path, variant)))
+    query = "<|turn|>sbe brief<eos>\n<|turn|>ua bird<eos>\n<|turn|>awren<eos>"
+    assert [(request["messages"], request["query"]) for request in server.asked] == [([chat], [query])] * 2
 
 
 @pytest.mark.parametrize("fault", [(503, ""), (429, "slow down"), raw(b"")])

@@ -84,7 +84,8 @@ class RewardSourceConfig(Options):
         False, "function (verl convention): solution_str starts with the rendered prompt, as Search-R1 expects"
     )
     tokenizer: str | None = opt(
-        None, "function: the model whose tokenizer gives completion_ids and chat template for responses from a file"
+        None,
+        "function, http: the model whose tokenizer gives completion_ids and chat template for responses from a file",
     )
     responses_per_call: int | None = opt(
         None,

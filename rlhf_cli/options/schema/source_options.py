@@ -33,10 +33,10 @@ READ_BY = {
         "convention",
         "messages",
         "include_prompt",
-        "tokenizer",
         "responses_per_call",
     ),
     ("rouge", "math", "judge", "function"): ("reference",),
+    ("function", "http"): ("tokenizer",),
     ("rouge",): ("rouge",),
     ("http", "judge"): ("url", "headers_env", "timeout", "retries", "dry_run_request"),
     ("judge",): (

@@ -22,7 +22,6 @@ from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
 from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ConfigError, DataError, Problem, RunFailed
-from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.columns import (
@@ -42,7 +41,6 @@ from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VER
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards, group_indices, pack_groups
-from rlhf_cli.store.artifacts import at_key, find
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)
@@ -111,10 +109,7 @@ class FunctionSource:
         defaults_to_strings = self._defaults_to_strings()
         self.messages: bool | None = False if defaults_to_strings else config.messages
         self.is_settled = config.messages is not None or not (self.convention == "trl" or self._fits_ours_and_trl)
-        self.tokenizer = None
-        if config.tokenizer is not None:
-            with at_key(f"{key}.tokenizer"):
-                self.tokenizer = tokenizer_of(find(config.tokenizer, "policy", "reward"), None, False)
+        self.tokenizer = arguments.source_tokenizer(config, key)
         self.needs = [self._names_for(column) for column in self._required_columns()]
         self.label = function_name
         if self.code:
