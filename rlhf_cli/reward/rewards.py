@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -47,11 +48,11 @@ STATS = "reward_stats"  # prefix of the metrics in `Rewards.take_metrics`
 
 @dataclass
 class Rewards:
-    """The open sources of a config, in its order. `descriptions` maps "reward NAME" to a line for the user."""
+    """The open sources of a config, in its order."""
 
     config: RewardConfig
     sources: list[RewardSource]
-    descriptions: dict[str, str]
+    names: list[str]
     context: RunContext = field(default_factory=RunContext)
     stats: defaultdict[str, Stats] = field(default_factory=lambda: defaultdict(Stats))
 
@@ -61,11 +62,25 @@ class Rewards:
         self.context.rank = rank
         self.context.trainer_state = trainer_state
 
+    def describe(self, texts: Callable[[], Iterable[ScoredText]] = tuple, has_tools: bool = False) -> dict[str, str]:
+        """Map "reward NAME" to a line for the user. `texts` reads the data, which decides a function's arguments."""
+        lines = {}
+        for name, settings, source in zip(self.names, self.config.sources, self.sources, strict=True):
+            line = source.description
+            if isinstance(source, FunctionSource):
+                first = list(islice(filter(partial(applies, settings), texts()), 1))
+                line += f" with {source.describe_form(first, has_tools)}"
+            line += "" if settings.weight == 1 else f", weight {settings.weight:g}"
+            lines[f"reward {name}"] = line + (f", where {describe_where(settings.where)}" if settings.where else "")
+        return lines
+
     def subset(self, held_out_only: bool) -> Rewards:
         """The same open sources, as far as their option `held_out_only` has this value."""
         numbers = [i for i, source in enumerate(self.config.sources) if source.held_out_only == held_out_only]
         config = replace(self.config, sources=[self.config.sources[i] for i in numbers])
-        return replace(self, config=config, sources=[self.sources[i] for i in numbers])
+        return replace(
+            self, config=config, sources=[self.sources[i] for i in numbers], names=[self.names[i] for i in numbers]
+        )
 
     def check_prompts(self, train: Sequence[Prompt], held_out: Sequence[Prompt] | None, has_tools: bool) -> None:
         """Raise DataError if a source cannot score the prompts that it will get; see `check_columns`, `check_tests`."""
@@ -212,7 +227,8 @@ def open_rewards(
     Without a device models are found and checked, but not loaded, and the result has descriptions only.
     Raises RlhfError for a source that cannot be opened.
     """
-    sources, descriptions = [], {}
+    sources = []
+    names = []
     context = RunContext()
     for number, (name, source) in enumerate(zip(source_names(config.sources), config.sources, strict=True)):
         key = f"reward.sources[{number}]"
@@ -240,11 +256,9 @@ def open_rewards(
             case "judge":
                 opened = JudgeSource(source, name, key, context)
         sources.append(opened)
-        weight = "" if source.weight == 1 else f", weight {source.weight:g}"
-        where = f", where {describe_where(source.where)}" if source.where else ""
-        descriptions[f"reward {name}"] = opened.description + weight + where
+        names.append(name)
     kept = [source for source in config.sources if not (skips_models and source.is_model)]
-    return Rewards(replace(config, sources=kept), sources, descriptions, context)
+    return Rewards(replace(config, sources=kept), sources, names, context)
 
 
 # --- from Python

@@ -35,7 +35,7 @@ def test_plain_text_has_the_tokens_of_the_tokenizer(tmp_path, pattern, jinja):
     assert open_reward(path).score(None, TEXTS) == scores(path, tokenizer, TEXTS)
     reward = open_reward(path, template="hh")
     assert reward.score(["a"], ["b"]) == scores(path, tokenizer, ["###Human: a###Assistant: b"])
-    assert "without an appended EOS" in reward.rewards.descriptions["reward model"]
+    assert "without an appended EOS" in reward.rewards.describe()["reward model"]
 
 
 @pytest.mark.parametrize("append_eos", [None, False, True])

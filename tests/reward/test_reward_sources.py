@@ -190,10 +190,10 @@ def test_weighted_sum_clip_and_descriptions(tmp_path: Path) -> None:
     (tmp_path / "run" / "model" / "model.safetensors").unlink()
     source = RewardSourceConfig(type="classifier", path=str(tmp_path / "run"), label="yes", weight=2)
     model = f"{tmp_path / 'run'} (LlamaForSequenceClassification, log_prob of yes, template chatml), weight 2"
-    described = open_rewards(RewardConfig(sources=[source, functions[0]]), device=None).descriptions
+    described = open_rewards(RewardConfig(sources=[source, functions[0]]), device=None).describe()
     assert described == {
         "reward classifier": model,
-        "reward function": f"length, {code}:1, rlhf convention, weight 0.5",
+        "reward function": f"length, {code}:1, rlhf convention with strings, weight 0.5",
     }
 
     reward = open_reward(code, type="function", function="length", weight=2)  # prompts: text, messages, none
@@ -266,3 +266,16 @@ def test_what_rules_hit_and_what_they_do() -> None:
     for values in ({}, {"pattern": "#", "repeat": 3}, {"pattern": "("}, {"min_tokens": 2, "ngram": 2}):
         with pytest.raises(ConfigError):
             build(RuleConfig, values)
+
+
+@pytest.mark.parametrize("roles", [["user"], ["system", "user"]], ids=str)
+@pytest.mark.parametrize("messages", [None, False, True])
+@pytest.mark.parametrize("parameters", ["completions, **kwargs", "prompts, completions"])
+def test_the_description_names_the_form_that_a_function_gets(parameters, messages, roles, tmp_path: Path) -> None:
+    file = tmp_path / "form.py"
+    file.write_text(f"def f({parameters}): return [float(isinstance(c, list)) for c in completions]")
+    source = RewardSourceConfig(type="function", path=str(file), function="f", messages=messages)
+    rewards = open_rewards(RewardConfig([source]), None)
+    texts = [ScoredText(tuple(Message(role, "q") for role in roles), "a")]
+    (line,) = rewards.describe(lambda: texts).values()
+    assert ("with message lists" if rewards.score(texts).total.item() else "with strings") in line

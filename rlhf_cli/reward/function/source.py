@@ -106,8 +106,7 @@ class FunctionSource:
         self.is_sequential = self.convention == "easyr1" and easyr1.form_of(self.function) == "sequential"
         self.function, self.parameters = conventions.bind_kwargs(self.function, self.convention, kwargs, key)
         conventions.check_call(self.function, self.parameters, self.convention, key)
-        defaults_to_strings = self._defaults_to_strings()
-        self.messages: bool | None = False if defaults_to_strings else config.messages
+        self.messages: bool | None = False if self._defaults_to_strings() else config.messages
         self.is_settled = config.messages is not None or not (self.convention == "trl" or self._fits_ours_and_trl)
         self.tokenizer = arguments.source_tokenizer(config, key)
         self.needs = [self._names_for(column) for column in self._required_columns()]
@@ -115,9 +114,15 @@ class FunctionSource:
         if self.code:
             self.label += f", {self.code.co_filename}:{self.code.co_firstlineno}"
         self.description = f"{self.label}, {self.convention} convention"
-        if defaults_to_strings:
-            self.description += " with strings (for message lists set convention: trl)"
         self._warn_of_ignored_options()
+
+    def describe_form(self, texts: Sequence[ScoredText], has_tools: bool) -> str:
+        """Say whether the function gets strings or message lists for these rows, and how to change that."""
+        if self.convention != "trl" and not self._fits_ours_and_trl:
+            return "strings"
+        if self._passes_messages(texts) or (has_tools and self.config.messages is None):
+            return "message lists (for strings set messages: false)"
+        return "strings (for message lists set messages: true)"
 
     def _choose_convention(self, function_name: str) -> Convention:
         """Return the configured convention, or else detect it. Setting `messages` decides between ours and TRL's."""

@@ -148,7 +148,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     coverage = _check_coverage(config, questions[0])
     rewards = check_rewards(config, questions[0])
     longest = check_reward_lengths(config, questions[0])
-    rows += rewards.descriptions.items()
+    rows += rewards.describe(lambda: map(prompt_text, questions[0].prompts), config.environment.is_enabled).items()
     rows += describe_coverage(coverage)
     rows += describe_memory(config.reward, torch.cuda.is_available() or world_size > 1, longest)
     responses = len(models) * len(questions[0].prompts) * config.evaluate.samples_per_prompt
@@ -318,7 +318,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
         opened = open_rewards(config.reward, run.ranks.device)
         opened.expect_data((), candidates[0].questions.has_images)
         opened.bind(run.run_dir, run.ranks.rank)
-        for name, description in opened.descriptions.items():
+        for name, description in opened.describe(lambda: candidates[0].texts).items():
             run.say(f"{name}: {description}")
         return opened
 

@@ -71,7 +71,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     if config.score.probes:
         check_probes(rewards)
     rewards.bind(run_dir, ranks.rank)
-    for name, description in rewards.descriptions.items():
+    for name, description in rewards.describe(lambda: _all_texts(config)).items():
         run.say(f"{name}: {description}")
     if ranks.is_main:
         shown = reward_inputs(config.reward, rewards.sources, _first_texts(config, rewards))
@@ -163,7 +163,7 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
     rewards = open_rewards(config.reward, device=None)
     rewards.expect_data(info, bool(images))
     rewards.check_tests(texts[0] for _, texts in scorable_rows(config.data))
-    rows += rewards.descriptions.items()
+    rows += rewards.describe(lambda: _all_texts(config)).items()
     rows += describe_coverage(coverage)
     rows += describe_memory(config.reward, torch.cuda.is_available() or world_size > 1)
     tried = _first_texts(config, rewards)

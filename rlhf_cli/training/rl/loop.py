@@ -38,6 +38,7 @@ from rlhf_cli.reward.function.source import check_functions
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.shaping import RunningMoments, Scores
 from rlhf_cli.reward.source import TrainerState
+from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import Job, JobFailed
 from rlhf_cli.training.plan.fit import check_on_all_ranks
@@ -139,6 +140,9 @@ class IterationLoop(Generic[StateT]):
         self._policy_weights = held_engine_weights(models.policy)
         self.checkpointer.attach(self._parts, lambda: models.output_bytes(self.num_policies_to_save()))
         models.rewards.expect_data(prompts.info, bundle.has_images)
+        sources = models.rewards.describe(lambda: map(prompt_text, prompts.train), config.environment.is_enabled)
+        for name, description in sources.items():
+            run.say(f"{name}: {description}")
         models.rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
         models.rewards.bind(run.run_dir, run.ranks.rank, self._trainer_state)
         terms = Terms.of(config)._replace(context_length=models.positions)

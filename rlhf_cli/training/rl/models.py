@@ -131,8 +131,6 @@ class Models:
         for source in self.rewards.sources:
             if isinstance(source, ModelSource) and config.train.share_prompts == "never":
                 source.may_share = False
-        for name, about in self.rewards.descriptions.items():
-            run.say(f"{name}: {about}")
         modules = [model.module for model in (self.policy, self.critic, self.reference) if model is not None]
         self.positions = min(num_positions(plain_model(module).config) for module in modules)
         check_lengths(config, plain_model(self.policy.module).config, self.positions)

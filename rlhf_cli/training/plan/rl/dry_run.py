@@ -33,6 +33,7 @@ from rlhf_cli.reward.dry_run import Workload, placeholder_samples, try_on_prompt
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import response_format
+from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine, choose_engine
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.choice import finish_dry_run, plan_dry_run, plan_run
@@ -143,7 +144,8 @@ def show_plan(
             fractions=coverage[EVALUATED].fractions,
         )
         trials += try_on_prompt(rewards.subset(held_out_only=True), prompts.eval, format, workload, episode)
-    rows += [*found.models, *tools, *rewards.descriptions.items(), *describe_coverage(coverage), *trials, *engine]
+    sources = rewards.describe(lambda: map(prompt_text, prompts.train), config.environment.is_enabled)
+    rows += [*found.models, *tools, *sources.items(), *describe_coverage(coverage), *trials, *engine]
     rows += [(f"verdict on {name}", verdict) for name, verdict in stored_verdicts(config.reward)]
     rows += [*found.describe_generation(), *found.describe_memory(), describe_disk(planned.disk_needs(config), config)]
     if config.iterations.is_generated:
