@@ -1,4 +1,4 @@
-"""Releases before 0.8.0 joined the turns of a Human/Assistant transcript without its marks."""
+"""Earlier releases joined turns without marks: those of transcripts before 0.8.0, and messages before 0.9.0."""
 
 from __future__ import annotations
 
@@ -19,3 +19,8 @@ def template_as_started(template: Template, run_dir: Path, config: StageConfig) 
         return template.without_marks()
     parent = config.models.continued_run if isinstance(config, RlConfig) else None
     return template if parent is None else as_trained(template, read_manifest(Path(parent).expanduser()))
+
+
+def joins_messages(run_dir: Path) -> bool:
+    """Whether a run was started by a release that gave a base model no template for rows with roles."""
+    return started_before(run_dir, "0.9.0")

@@ -107,7 +107,8 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         sys.stdout.flush()
     merge = getattr(config, "merge", None)
     if is_awaited or merge:
-        write_stand_in(config, stand_ins[link.run_dir])
+        with planning(composed.planned):
+            write_stand_in(config, stand_ins[link.run_dir])
     if merge:
         chain_uses.get().append(use_of_merge(merge, link.run_dir, stand_ins[link.run_dir] / MODEL))
 

@@ -111,7 +111,7 @@ def _parsed_rows(
             source.bad_row(row, data.on_bad_row)
             continue
         if key not in formats:
-            formats[key] = "text_only" if row_format else _file_format(data, source, row, tokenizer)
+            formats[key] = "text_only" if row_format else file_format(data, source, row, tokenizer)
             _add_new(source.stats.formats, [formats[key]])
         try:
             parsed, values, image_columns = _parse(source, row, formats[key], row_format, file_images)
@@ -168,7 +168,7 @@ def _warn_of_nan_margin(source: Source, row: rows.Row, parsed: rows.ParsedRow) -
         source.warn(f"{source.path}: a margin of NaN is read as no margin; write null if that is intended")
 
 
-def _file_format(data: SourceConfig, source: Source, first: rows.Row, tokenizer: Any | None) -> str:
+def file_format(data: SourceConfig, source: Source, first: rows.Row, tokenizer: Any | None) -> str:
     if data.format != "auto":
         return data.format
     if trains_on_ids(source, first, tokenizer):

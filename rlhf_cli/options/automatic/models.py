@@ -37,6 +37,8 @@ def restate_template(inputs: Inputs) -> ChosenValues:
         return ChosenValues({"data.template": name}, "the model has no chat template")
     if name in ("tokenizer", "file"):  # a run saves a template from a file in its tokenizer
         return ChosenValues({"data.template": "tokenizer"}, "the model's own template")
+    if name == "chatml":
+        return ChosenValues({"data.template": name}, "the model was trained with it, or has no template for messages")
     return ChosenValues({"data.template": name}, "the model was trained with it")
 
 
@@ -64,7 +66,7 @@ CHAT_TEMPLATE = AutomaticRule(
     "template",
     TRAINING,
     Phase.DATA,
-    {"data.template": "that of the model's run, else the tokenizer's, else none"},
+    {"data.template": "that of the model's run, else the tokenizer's, else chatml for messages (sft, rm), else none"},
     reads=(TEMPLATE,),
     choose=restate_template,
     stored_in=None,

@@ -24,6 +24,7 @@ class ReleaseRules(NamedTuple):
         more_raft_limits: Further options under raft.alarms that make a policy ineligible.
         generates_ahead: Held-out responses are generated together with the next batch where that is possible.
         trains_one_epoch: PPO takes its four steps on quarters of the batch. Otherwise each is on the whole batch.
+        marks_roles: In SFT and for a new reward model, a model without a chat template gets chatml for messages.
     """
 
     large_policy_rate: float = 1e-6
@@ -37,9 +38,10 @@ class ReleaseRules(NamedTuple):
     more_raft_limits: tuple[str, ...] = ()
     generates_ahead: bool = True
     trains_one_epoch: bool = True
+    marks_roles: bool = True
 
 
-RULES_0_8 = ReleaseRules()
+RULES_0_8 = ReleaseRules(marks_roles=False)
 RULES_0_6 = RULES_0_8._replace(scales_truncation_margin=False, generates_ahead=False, trains_one_epoch=False)
 RULES_0_5 = RULES_0_6._replace(
     large_policy_rate=3e-5 * 576 / 4096,

@@ -71,7 +71,8 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "derived": old.get("derived", {}),
         "automatic": old.get("automatic", []),
         "measurements": old.get("measurements", {}),
-        "template": None,
+        "template": resumed.get("template"),  # see training/run/data/first_template.py
+        "template_options": resumed.get("template_options"),
         "parents": parent_runs,
         "inputs": inputs(config, parent_runs),
         "made_from": as_entry(run_dir, _as_first_read(earlier, records), names),

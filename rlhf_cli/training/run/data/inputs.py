@@ -57,6 +57,7 @@ from rlhf_cli.options.schema import (
 from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.store.artifacts import find
+from rlhf_cli.training.run.data.first_template import with_first_template
 from rlhf_cli.training.run.data.leakage import eval_rows_seen, record_prompts
 from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
@@ -92,18 +93,22 @@ def load_tokenizer_bundle(
     """The tokenizer, loaded, or trained on the training rows and kept in the run directory. run: None in a dry run."""
     settings = config.model.tokenizer
     if settings.train == "none":
-        return pretrained_tokenizer_bundle(config.model, config.data, run, config.HAS_SCORE_HEAD, expects_images)
+        bundle = pretrained_tokenizer_bundle(config.model, config.data, run, config.HAS_SCORE_HEAD, expects_images)
+        if bundle.template.name == "none" and (options := with_first_template(config, run)) is not config.data:
+            return bundle._replace(template=resolve_template(options, None, bundle.tokenizer))
+        return bundle
+    options = with_first_template(config, run)
     folder = run_dir / "tokenizer"
     with nullcontext() if run is None else long_work():  # the other ranks wait for the files
         if (run is None or run.ranks.is_main) and not folder.is_dir():
-            template = named_template(config.data.template)
+            template = named_template(options.template)
             read_texts: Any = comparison_texts if isinstance(config.data, PreferenceDataConfig) else train_texts
             trained = train_tokenizer(settings.train, read_texts(config.data, template), settings.vocab_size)
             with directory_aside(folder) as aside:
                 save_new_tokenizer(trained, aside)
     tokenizer = load_tokenizer(folder)
     new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
-    return TokenizerBundle(tokenizer, _as_started(resolve_template(config.data, None, tokenizer), run), new_tokens)
+    return TokenizerBundle(tokenizer, _as_started(resolve_template(options, None, tokenizer), run), new_tokens)
 
 
 def pretrained_tokenizer_bundle(
