@@ -2,12 +2,14 @@
 
 import pytest
 from tokenizers import pre_tokenizers
+from transformers import AutoTokenizer
 
 from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken, tokenize_for_training
 from rlhf_cli.data.render.templates import TEMPLATES, resolve_template
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import DialogueRow, Message
+from rlhf_cli.models.save import save_tokenizer
 from rlhf_cli.options.schema import DataConfig
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 
@@ -70,3 +72,19 @@ def test_a_reward_model_has_bos_exactly_if_its_training_had(token, starts_from_s
 
     tokenizer.chat_template = saved_template(template, tokenizer, token)
     assert tokenizer.apply_chat_template(CHAT, return_dict=False) == ids.tolist()
+
+
+def test_an_end_mark_of_plain_text_is_not_part_of_a_parsed_response(tmp_path):
+    def saved(source, name):
+        tokenizer = AutoTokenizer.from_pretrained(tmp_path / source)
+        tokenizer.chat_template = saved_template(TEMPLATES[name], tokenizer)
+        (tmp_path / name).mkdir()
+        save_tokenizer(tokenizer, tmp_path / name)
+        return AutoTokenizer.from_pretrained(tmp_path / name)
+
+    mistral_like().save_pretrained(tmp_path / "base")
+    tokenizer = saved("base", "chatml")
+    prompt = tokenizer.decode(prompt_in_transformers(tokenizer))
+    for content, ending in [("Yes ", "<|im_end|></s><pad>"), ("Yes", "</s>"), ("Ye", ""), ("", "<|im_end|></s>")]:
+        assert tokenizer.parse_response(content + ending, prefix=prompt) == {"role": "assistant", "content": content}
+    assert saved("chatml", "hh").response_template is None

@@ -30,6 +30,7 @@ from rlhf_cli.models.save.base import (
 )
 from rlhf_cli.models.save.chat_template import add_template_files, named_templates, replace_templates
 from rlhf_cli.models.save.code import code_files
+from rlhf_cli.models.save.response_template import update_response_template
 from rlhf_cli.store.layout import ADAPTER, CONFIG
 
 NOT_INHERITED = "the tokenizer is saved in the layout of the installed transformers, not of its base"
@@ -123,6 +124,7 @@ def _inherit(tokenizer: PreTrainedTokenizerBase, source: Path, directory: Path) 
     if differences:
         _check(tokenizer, _load(tokenizer, directory))
     add_template_files(directory, named_templates(tokenizer.chat_template))
+    update_response_template(directory, tokenizer)
 
 
 def _write_added_tokens(tokenizer: PreTrainedTokenizerBase, stored: PreTrainedTokenizerBase, directory: Path) -> None:

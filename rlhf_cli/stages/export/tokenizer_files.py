@@ -17,6 +17,7 @@ from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.saved_template import bos_statement
 from rlhf_cli.models.save.base import PROCESSOR_FILES, PROCESSOR_TEMPLATE, TOKENIZER_CONFIG, edited, find_files
 from rlhf_cli.models.save.chat_template import DEFAULT, replace_templates
+from rlhf_cli.models.save.response_template import update_response_template
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.stages.export.probes import CONVERSATIONS
 from rlhf_cli.stages.export.source import Source
@@ -32,6 +33,7 @@ def prepare_for_transformers(source: Source, folder: Path) -> list[str]:
         return []
     bos = bos_statement(source.template, source.tokenizer)
     _write_templates(source, folder, bos, lines, keep_images=source.template.name == "tokenizer")
+    update_response_template(folder, source.tokenizer)
     tokenizer = load_tokenizer(folder, trust_remote_code=source.settings.trust_remote_code)
     for name, expected in source.prompts().items():
         chat = [message.as_dict() for message in CONVERSATIONS[name][:-1]]
