@@ -10,24 +10,58 @@ from transformers.models.auto import modeling_auto as auto
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
 
 from rlhf_cli.models.classes import AUTO_CAUSAL_LM, AUTO_CLASSIFIER
-from rlhf_cli.models.save.base import TOKENIZER_CONFIG, read_settings
+from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_CONFIG, read_settings
 from rlhf_cli.models.save.chat_template import stored_templates
 from rlhf_cli.store.layout import ADAPTER, CONFIG
 
 QUESTION = '{"role": "user", "content": "Name a prime."}'
 RESPONSE = '{"role": "assistant", "content": "Seven."}'
 READER_CLASSES = {"tokenizer": "AutoTokenizer", "processor": "AutoProcessor"}
+REPO = 'repo = "MODEL"  # the id of this repository, or a directory with its files'
 GENERATE = "print({}.decode(model.generate(**inputs, max_new_tokens=64)[0]))"
 SCORE = "print(model(**inputs).logits)"
 
 
-def adapter_usage(folder: Path, has_hub_base: bool) -> list[str]:
+def adapter_usage(folder: Path, manifest: Mapping[str, Any], has_hub_base: bool, has_images: bool) -> list[str]:
     """An adapter names its Hub base with the revision, which merge.base would replace."""
     merge = "rlhf merge-lora merge.adapter=ADAPTER_DIRECTORY" + ("" if has_hub_base else " merge.base=BASE_MODEL")
     lines = ["Load the adapter with PEFT, or merge it into its base model:", f"```bash\n{merge}\n```"]
     if read_settings(folder / ADAPTER).get("target_parameters"):
         lines.append("It adapts the fused experts of transformers 5. Merge it before you use it with transformers 4.")
+    if (folder / GENERATION_CONFIG).is_file() and not has_images:
+        lines.append("Pass the adapter's tokenizer and stop tokens to `pipeline`, which otherwise takes the base's:")
+        lines.append(_pipeline_example(folder, manifest))
     return lines
+
+
+def _pipeline_example(folder: Path, manifest: Mapping[str, Any]) -> str:
+    inputs = f"[{QUESTION}]" if _has_chat(folder, manifest) else '"Once upon a time"'
+    if arguments := _shown_arguments(manifest):
+        inputs += f", tokenizer_encode_kwargs={arguments!r}"
+    code = [
+        "from peft import AutoPeftModelForCausalLM",
+        "from transformers import GenerationConfig, pipeline",
+        "",
+        REPO,
+        "model = AutoPeftModelForCausalLM.from_pretrained(repo)",
+        "stops = GenerationConfig.from_pretrained(repo).eos_token_id",
+        'generate = pipeline("text-generation", model, tokenizer=repo, eos_token_id=stops)',
+        f"print(generate({inputs}, max_new_tokens=64))",
+    ]
+    return "\n".join(["```python", *code, "```"])
+
+
+def _template_arguments(manifest: Mapping[str, Any]) -> Mapping[str, Any]:
+    return (manifest.get("template_options") or {}).get("chat_template_kwargs") or {}
+
+
+def _shown_arguments(manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """The numbers and flags among the template's arguments. Text may be private."""
+    return {name: value for name, value in _template_arguments(manifest).items() if isinstance(value, int | float)}
+
+
+def _has_chat(folder: Path, manifest: Mapping[str, Any]) -> bool:
+    return bool(stored_templates(folder)) and manifest.get("template") != "none"
 
 
 def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, has_images: bool = False) -> list[str]:
@@ -44,8 +78,7 @@ def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, ha
     auto_class = _auto_class(config, scores)
     if auto_class is None:
         return ["transformers has no classifier class for this architecture. Use it as a reward source of `rlhf`."]
-    arguments = (manifest.get("template_options") or {}).get("chat_template_kwargs") or {}
-    shown = {name: value for name, value in arguments.items() if isinstance(value, int | float)}  # text may be private
+    shown = _shown_arguments(manifest)
     if has_images:
         reader = "processor"
         inputs = _image_inputs(shown, scores)
@@ -58,14 +91,14 @@ def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, ha
     code = [
         f"from transformers import {auto_class}, {reader_class}",
         "",
-        'repo = "MODEL"  # the id of this repository, or a directory with its files',
+        REPO,
         f"{reader} = {reader_class}.from_pretrained({source})",
         f"model = {auto_class}.from_pretrained({source})",
         *inputs,
         SCORE if scores else GENERATE.format(reader),
     ]
     lines = ["\n".join(["```python", *code, "```"])]
-    if hidden := [f"`{name}`" for name in arguments if name not in shown]:
+    if hidden := [f"`{name}`" for name in _template_arguments(manifest) if name not in shown]:
         lines.append(f"Training also passed these arguments to the chat template: {', '.join(hidden)}.")
     return lines
 
@@ -95,8 +128,7 @@ def _image_inputs(arguments: Mapping[str, Any], scores: bool) -> list[str]:
 
 def _text_inputs(folder: Path, manifest: Mapping[str, Any], arguments: Mapping[str, Any], scores: bool) -> list[str]:
     """Return the code that tokenizes a conversation, or plain text if the model was trained on that."""
-    has_chat = bool(stored_templates(folder)) and manifest.get("template") != "none"
-    if has_chat and not (manifest.get("reward") or {}).get("labels"):
+    if _has_chat(folder, manifest) and not (manifest.get("reward") or {}).get("labels"):
         return _chat_inputs(arguments, scores)
     if scores:
         return ['inputs = tokenizer("The text to score." + tokenizer.eos_token, return_tensors="pt")']

@@ -292,7 +292,7 @@ def _usage(stage: Stage, folder: Path, has_images: bool) -> list[str]:
     if stage.settings.get("rm.pooled_head") or read_settings(folder / CONFIG).get(POOLED):
         return ["Its head is pooled, so transformers and PEFT cannot load it. Use it as a reward source of `rlhf`."]
     if stage.manifest["output"]["format"] == "peft":
-        return adapter_usage(folder, stage.hub_base is not None)
+        return adapter_usage(folder, stage.manifest, stage.hub_base is not None, has_images)
     trusts_code = any(value for name, value in stage.settings.items() if name.endswith(".trust_remote_code"))
     return model_usage(folder, stage.manifest, trusts_code, has_images)
 

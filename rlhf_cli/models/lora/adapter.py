@@ -55,6 +55,7 @@ from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_se
 from rlhf_cli.models.save import save_tokenizer
 from rlhf_cli.models.save.base import model_folder, warn_on_failure
 from rlhf_cli.models.save.processor import StoredProcessor, write_processor_files
+from rlhf_cli.models.save.token_ids import TokenIds, write_generation_config
 from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import ADAPTER
@@ -384,12 +385,13 @@ def save_adapter(
     base_path: str,
     processor: StoredProcessor | None = None,
     head_settings: dict[str, Any] | None = None,
+    stop: tuple[str, ...] = (),
 ) -> None:
     """Write the adapter in PEFT's layout, complete or not at all.
 
     state_dict: at least the trained parameters on CPU, by the names they have in `model` (whose own weights are not
     read, they may be sharded). base_path: the model that the adapter belongs to. processor: to save with it.
-    head_settings: what a full model's config would say about its score head.
+    head_settings: what a full model's config would say about its score head. stop: the template's stop strings.
     """
     trained = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
     missing = [name for name in trained if name not in state_dict or not state_dict[name].numel()]
@@ -409,6 +411,10 @@ def save_adapter(
         base = None
         with warn_on_failure("the adapter's base cannot be read"):
             base = model_folder(plain_model(model).config)
+        if (generation := getattr(plain_model(model), "generation_config", None)) is not None:
+            with warn_on_failure("the adapter is saved without its stop tokens"):
+                ids = TokenIds(tokenizer, plain_model(model).config, base)
+                write_generation_config(aside, base, generation, ids, stop)
         save_tokenizer(tokenizer, aside, base)
         if processor is not None:
             write_processor_files(processor, plain_model(model).config, aside)

@@ -2,6 +2,7 @@
 
 import csv
 import json
+from pathlib import Path
 
 import pytest
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification
@@ -13,7 +14,7 @@ from rlhf_cli.options.schema import DataConfig
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle
 from tests.support.data_tokenizers import byte_bpe, data_keys
-from tests.support.stage_cases import compose, words, write_rows
+from tests.support.stage_cases import compose, words, words_from, write_rows
 
 RUN = "tests.support.stage_cases:run_sft"
 ASKED = {"role": "user", "content": "Hi"}
@@ -104,3 +105,19 @@ def test_a_run_and_its_model_keep_their_template(name, expected, models, train, 
     write_json(run / "manifest.json", read_manifest(run) | {"started_by": "0.8.0", "template": None})
     with planning(PlannedCommand(resumed=run)):
         assert planned_template(models, "sft", "base") == "none"
+
+
+def test_the_card_and_the_guide_give_pipeline_the_template_and_stops_of_an_adapter(models, train, tmp_path):
+    data = write_rows(tmp_path / "chats.jsonl", [CHAT] * 8)
+    options = words(data, data__template="auto", lora__enabled=True, train__max_steps=1)
+    folder = train("run", words_from(models / "base", options)) / "model"
+    guide = Path(__file__).parents[3] / "docs/guides/sft.md"
+    for page, placeholder in [(folder / "README.md", "MODEL"), (guide, "runs/sft/model")]:
+        example = page.read_text("utf-8").partition("```python")[2].partition("```")[0]
+        variables = {}
+        exec(example.replace(placeholder, str(folder)).replace("tokens=64", "tokens=1"), variables)
+        generate = variables["generate"]
+        forced = [[[generate.tokenizer.convert_tokens_to_ids("<|im_end|>")], 100.0]]
+        (result,) = generate([ASKED], max_new_tokens=3, sequence_bias=forced, return_tensors=True)
+        text = generate.tokenizer.decode(result["generated_token_ids"])
+        assert text == "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n<|im_end|>"

@@ -58,7 +58,7 @@ class ModelWriter:
             # An absolute path is found from anywhere; a hub id stays one.
             base = str(Path(self.base).resolve()) if os.path.isdir(self.base) else self.base
             has_settings = processor is not None and (self.bundle.has_images or processor.adapter is not None)
-            save_adapter(model, weights, directory, tokenizer, base, processor if has_settings else None, head)
+            save_adapter(model, weights, directory, tokenizer, base, processor if has_settings else None, head, stop)
             return
         weights = with_rows_written(plain, weights)
         generation = getattr(plain, "generation_config", None)  # a critic cannot generate
