@@ -78,6 +78,12 @@ def test_a_selection_runs_every_check_and_searches_both_tiers(tmp_path, selectio
     assert any(call.endswith(f"-m not exhaustive {selection}") for call in calls)
 
 
+@pytest.mark.parametrize("failing", ["mypy", "python -m pytest"])
+def test_the_default_tier_fails_if_a_parallel_check_does(tmp_path, failing):
+    exit_code, _ = run_checks(tmp_path, failing=failing)
+    assert exit_code == 1
+
+
 @pytest.mark.parametrize("failing", ["ruff check", "ruff format", "python -m pytest"])
 def test_quick_fails_if_a_check_does(tmp_path, failing):
     exit_code, _ = run_checks(tmp_path, "--quick", failing=failing)
