@@ -19,7 +19,7 @@ from rlhf_cli.common.files import Stamps, digest_tree, read_object, stamp_files
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ModelError
 from rlhf_cli.options.schema import RewardSourceConfig, RlConfig
-from rlhf_cli.store.layout import ADAPTER, CONFIG, MANIFEST, model_files
+from rlhf_cli.store.layout import ADAPTER, CONFIG, MANIFEST, is_run, model_files
 from rlhf_cli.store.locate import find_input, model_in, output_at, run_of
 from rlhf_cli.store.manifest import read_json_object
 from rlhf_cli.store.stored_heads import (
@@ -230,7 +230,7 @@ def _as_adapter(found: Artifact) -> Artifact:
     base = str(settings.get("base_model_name_or_path") or "")
     # A run also has adapters beside its result, such as critic/ and last_policy/.
     above = Path(found.path).resolve().parents[:3]
-    run_dir = run_of(Path(found.path)) or next((folder for folder in above if (folder / MANIFEST).is_file()), None)
+    run_dir = run_of(Path(found.path)) or next(filter(is_run, above), None)
     if run_dir and os.path.isabs(base):
         manifest = found.manifest or read_object(run_dir / MANIFEST)
         is_runs_base = read_object(run_dir / "model" / ADAPTER).get("base_model_name_or_path") == base

@@ -14,7 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from rlhf_cli.common.files import write_text
-from rlhf_cli.store.layout import ADAPTER_MARKS, MANIFEST, RUN_CONFIG
+from rlhf_cli.store.layout import ADAPTER_MARKS, MANIFEST, RUN_CONFIG, is_run
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.versions import MAX_MODEL_DEPTH, link_or_copy
 
@@ -28,7 +28,7 @@ def mark_name(manifest: Manifest) -> str:
 def mark_base(base: Path, run_dir: Path, manifest: Manifest) -> None:
     """Record that a run trains an adapter on the model in `base`, if a run has made that model."""
     above = base.resolve().parents[:MAX_MODEL_DEPTH]
-    owners = [folder for folder in above if all(os.path.isfile(folder / name) for name in (MANIFEST, RUN_CONFIG))]
+    owners = [folder for folder in above if is_run(folder)]
     if not owners:
         return
     marks = owners[0] / ADAPTER_MARKS

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from rlhf_cli.common.files import read_object, read_yaml
+from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import STAGES
+
 MANIFEST = "manifest.json"
 CONFIG = "config.json"  # of a full model
 ADAPTER = "adapter_config.json"
@@ -24,6 +28,28 @@ OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see training/run/out_
 LAST_MODEL = "last_model"  # in a run of rm whose result is an earlier step, and its entry in the manifest
 REPLACED = ".replaced"  # beside a run: its earlier versions, see store/versions.py
 COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
+
+
+def is_run(path: Path) -> bool:
+    """Return whether a folder is a run of any release, or a checkpoint that has been used as a model.
+
+    Other programs use the same file names, so the contents decide. A config.yaml alone proves nothing, because a user
+    may have saved or copied it.
+    """
+    manifest = read_object(path / MANIFEST)
+    if {"schema_version", "status"} <= manifest.keys() and str(manifest.get("stage")) in STAGES:
+        return True
+    if {"command", "recipe", "groups"} <= read_object(path / "choices.json").keys():
+        return True
+    # A start writes its pid into the lock, then config.yaml, and only then choices.json, which 0.1.0 and 0.2.0 lack.
+    try:
+        has_corrupt_manifest = not manifest and (path / MANIFEST).is_file()
+        if not (has_corrupt_manifest or (path / ".lock").read_bytes().isdigit()):
+            return False
+        config = read_yaml(path / RUN_CONFIG)
+    except (OSError, DataError):
+        return False
+    return isinstance(config, dict) and {"stage", "run_dir", "resume"} <= config.keys()
 
 
 def is_checkpoint(place: Path) -> bool:

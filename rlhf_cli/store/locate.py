@@ -10,7 +10,7 @@ from typing import Any
 
 from rlhf_cli.common.files import digest_tree, read_yaml
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.store.layout import CONFIG, LAST_MODEL, MANIFEST, is_checkpoint
+from rlhf_cli.store.layout import LAST_MODEL, MANIFEST, is_checkpoint, is_run
 from rlhf_cli.store.manifest import has_result, missing_result, read_manifest
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.versions import current_place, is_set_aside, set_aside_versions
@@ -18,8 +18,10 @@ from rlhf_cli.store.versions import current_place, is_set_aside, set_aside_versi
 
 def run_of(place: Path) -> Path | None:
     """The run directory that `place` is, or is the model of; None for a directory that no run made."""
-    if read_manifest(place) or ((place / "config.yaml").is_file() and not (place / CONFIG).is_file()):
+    if is_run(place):
         return place
+    if not is_run(place.parent):
+        return None
     output = read_manifest(place.parent).get("output") or {}
     return place.parent if output.get("path") == place.name else None
 
@@ -27,7 +29,8 @@ def run_of(place: Path) -> Path | None:
 def model_in(place: Path) -> Path:
     """The directory of a model's files, given that directory or its run."""
     with suppress(ModelError):
-        return place / str((read_manifest(place).get("output") or {}).get("path", ""))
+        if is_run(place):
+            return place / str((read_manifest(place).get("output") or {}).get("path", ""))
     return place
 
 
@@ -94,7 +97,7 @@ def find_input(
     for origin in _origins(here, manifest, Path(recorded)):
         place = Path(os.path.normpath(here / os.path.relpath(recorded, origin)))
         if origin != here and exists(place):
-            if os.path.isfile(origin / MANIFEST):
+            if is_run(origin):
                 return place
             found.append(place)
     if not found or (Path(recorded) not in found and exists(Path(recorded))):

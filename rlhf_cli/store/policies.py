@@ -12,7 +12,7 @@ from rlhf_cli.common.files import read_object, read_rows
 from rlhf_cli.common.notices import has_collapsed
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
-from rlhf_cli.store.layout import MANIFEST, is_checkpoint
+from rlhf_cli.store.layout import MANIFEST, is_checkpoint, is_run
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import read_manifest
 
@@ -65,7 +65,7 @@ def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
     for policy in policies:
         folder = Path(os.path.expanduser(policy))
         is_sweep = any(os.path.isfile(folder / name) for name in (SWEEP_TABLE, SWEEP_NAMES))
-        if not is_sweep or (folder / "config.yaml").is_file():
+        if not is_sweep or is_run(folder):
             found.append(policy)
             continue
         manifests = {str(Path(policy, name)): read_object(folder / name / MANIFEST) for name in _run_names(folder)}

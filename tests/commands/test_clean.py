@@ -9,6 +9,7 @@ import pytest
 from rlhf_cli.cli import main
 from rlhf_cli.common.files import write_json, write_text
 from rlhf_cli.store.lock import lock
+from tests.support.run_files import write_choices, write_manifest
 
 STEP = "checkpoints/step_00000002"
 STATE = "policy/state-00000-000.safetensors"
@@ -23,7 +24,7 @@ def write_run(run, status="complete", **more):
     write_text(run / "config.yaml", "stage: ppo\n")
     write_json(run / STEP / "digests.json", {STATE: state, "loop_state.json": "0"})
     output = {"output": {"kind": "policy", "path": "model"}, "output_files": {"model.safetensors": {"digest": model}}}
-    write_json(run / "manifest.json", {"stage": "ppo", "status": status, "metrics": {"iterations": 2}} | output | more)
+    write_manifest(run, {"stage": "ppo", "status": status, "metrics": {"iterations": 2}} | output | more)
     return model, state
 
 
@@ -138,7 +139,7 @@ def test_a_result_that_is_a_link_into_a_checkpoint_is_kept(tmp_path):
     write_run(tmp_path / "a")
     step = tmp_path / "a" / STEP
     (tmp_path / "a/model").rename(step / "model")
-    write_json(step / "manifest.json", {"output_files": {"model.safetensors": {}, "config.json": {}}})
+    write_manifest(step, {"output_files": {"model.safetensors": {}, "config.json": {}}})
     (tmp_path / "a/model").symlink_to(step / "model")
     assert not deleted(tmp_path)
 
@@ -158,6 +159,7 @@ def test_replaced_weights_are_kept_until_their_replacement_is_complete(tmp_path,
     if replacement == "lost":
         (tmp_path / "a/model/model.safetensors").unlink()
     elif replacement == "corrupt":
+        write_choices(tmp_path / "a")
         (tmp_path / "a/manifest.json").write_text("{")
     elif replacement == "absent":
         (tmp_path / "a").rename(tmp_path / "b")

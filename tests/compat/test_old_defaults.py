@@ -18,6 +18,7 @@ from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.upgrade import upgraded
 from rlhf_cli.store.runs.plan import Step
 from tests.releases import FOLDER
+from tests.support.run_files import write_manifest
 from tests.support.stored_runs import accepted_plan, take_directory
 
 RELEASED = json.loads(lzma.decompress((FOLDER / "0.5.0.settings.xz").read_bytes()))
@@ -145,7 +146,7 @@ def test_assigning_the_option_after_composing_is_rejected():
 def test_a_stored_run_keeps_its_settings(tmp_path, stage, resume):
     command = f"{stage} {REWARD}"
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(RELEASED[command]))
-    (tmp_path / "manifest.json").write_text(json.dumps({"stage": RELEASED[command]["stage"], "started_by": "0.5.0"}))
+    write_manifest(tmp_path, {"stage": RELEASED[command]["stage"], "started_by": "0.5.0"})
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     assert differences(command, f"run_dir={tmp_path}", f"resume={resume}").keys() <= {"run_dir", "resume"}
     assert differences(command, f"conf={tmp_path}") == {}

@@ -12,10 +12,10 @@ from rlhf_cli.errors import CheckpointError, ConfigError
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.reporting.plots import make_charts
 from rlhf_cli.store.runs import manifest
-from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.training.plan.rl.sources import reference_placement
 from rlhf_cli.training.run.commands import command_name
 from tests.support.report_cases import make_run
+from tests.support.run_files import write_config
 from tests.support.stored_runs import accepted_plan
 
 OPTIONS = [("grpo", "grpo.advantage"), ("grpo", "grpo.loss"), ("dpo", "dpo.loss")]
@@ -96,7 +96,7 @@ def test_a_run_is_not_shown_as_the_plain_method(tmp_path, stage, key, name, meth
 
 def test_a_keyword_argument_of_null_cannot_be_added_on_resume(tmp_path):
     words = ["dpo.loss=mine.py:mine", "dpo.loss_kwargs.weight=2"]
-    freeze(tmp_path, compose_stage("dpo", words).values)
+    write_config(tmp_path, compose_stage("dpo", words).values)
     (tmp_path / "checkpoints" / "step_00000001").mkdir(parents=True)
     assert accepted_plan(tmp_path, compose_stage("dpo", words).values, "auto").state == "unfinished"
     with pytest.raises(ConfigError, match=r"dpo\.loss_kwargs\.cap: was 'unset' in this run, now None"):

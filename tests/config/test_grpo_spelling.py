@@ -5,12 +5,12 @@ import yaml
 
 from rlhf_cli import api
 from rlhf_cli.commands.sweep.command import run_sweep
-from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.store.runs.directory import freeze
+from tests.support.run_files import write_manifest
 
 INPUTS = ["model.path=org/name", "reward.sources=[{type: math}]"]
 
@@ -100,7 +100,7 @@ def test_other_stages_do_not_take_the_alias():
 def test_a_run_resumes_under_the_other_spelling(tmp_path):
     first = grpo("ppo.num_iterations=4", "ppo.clip_range=0.1", f"run_dir={tmp_path}")
     stored = yaml.safe_load(freeze(tmp_path, first.values).read_text())
-    write_json(tmp_path / "manifest.json", {"status": "complete"})
+    write_manifest(tmp_path, {"status": "complete"})
     assert "grpo" not in stored
     assert grpo("grpo.num_iterations=4", f"run_dir={tmp_path}").values == first.values
     longer = grpo("grpo.num_iterations=8", f"run_dir={tmp_path}").config.ppo

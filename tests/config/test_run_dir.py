@@ -24,8 +24,9 @@ from rlhf_cli.options.schema.effects import CALL_OPTIONS, length_options, neutra
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.directory import default_run_dir, freeze
+from rlhf_cli.store.runs.directory import default_run_dir
 from tests.support import ROOT
+from tests.support.run_files import write_choices, write_config
 from tests.support.stored_runs import accepted_plan, take_directory
 
 GIVEN = {"model": {"path": "m"}, "data": {"path": "d"}, "optim": {"lr": 2e-5}, "train": {"epochs": 1}}
@@ -52,7 +53,7 @@ def told(run_dir: Path, values: Any, resume: str = "auto") -> str:
 
 def begun(run_dir: Path, status: str = "", output: str = "", checkpoint: bool = False, values: Any = VALUES) -> Path:
     """A run that has logged a step. status, output: of its manifest; checkpoint: whether there is one."""
-    freeze(run_dir, values)
+    write_config(run_dir, values)
     (run_dir / "metrics.jsonl").write_text('{"step": 1}\n')
     if status:
         write_json(run_dir / "manifest.json", {"status": status, "output": {"path": output} if output else None})
@@ -96,7 +97,7 @@ def test_what_a_directory_means(
 def test_new_until_a_step_was_reached(tmp_path: Path) -> None:
     assert default_run_dir("sft", "hh").match("runs/sft/hh-????????-??????")
     assert told(tmp_path / "x", VALUES) == "new"
-    freeze(tmp_path, VALUES)
+    write_config(tmp_path, VALUES)
     assert told(tmp_path, changed(train__seed=9)).startswith("new"), "a corrected config may take its place"
     for left in ("tokenizer", "checkpoints"):
         (tmp_path / "partial" / left).mkdir(parents=True)
@@ -133,13 +134,13 @@ def test_a_new_token_is_no_other_config(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setenv("TOKEN", "first-secret")
     older = values("first-secret")
     del older["reward"]["sources"][0]["retries"]  # as if the option were newer than the run
-    freeze(tmp_path, older)
+    write_config(tmp_path, older)
     (tmp_path / ".parts" / "digest").mkdir(parents=True)
     assert "never reached a step" in told(tmp_path, values("another-model"))
     (tmp_path / ".parts" / "digest" / "scores_0.jsonl").touch()
     assert told(tmp_path, values("${oc.env:TOKEN}")) == "unfinished"
     assert "sources[0].url: a URL has a different query" in told(tmp_path, values("another-model"))
-    assert "secret" not in freeze(tmp_path, values("${oc.env:TOKEN}")).read_text()
+    assert "secret" not in write_config(tmp_path, values("${oc.env:TOKEN}")).read_text()
     monkeypatch.setenv("TOKEN", "third-secret")
     assert told(tmp_path, values("${oc.env:TOKEN}")) == "unfinished"
     error = told(tmp_path, values("${oc.env:TOKEN}", server="other"))
@@ -216,6 +217,7 @@ def test_a_file_system_without_locks(number: int, tmp_path: Path, monkeypatch: p
 
 def test_a_damaged_config_of_a_run(tmp_path: Path) -> None:
     for text in "a: [1,", "just words":
+        write_choices(tmp_path)
         (begun(tmp_path) / "config.yaml").write_text(text)
         assert re.search(r"config.yaml is corrupt", told(tmp_path, VALUES))
 

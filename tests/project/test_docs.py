@@ -27,8 +27,8 @@ from rlhf_cli.data.render.tokenize import row_sequences
 from rlhf_cli.data.rows import images_in
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
-from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT
+from tests.support.run_files import write_config
 
 DOCS = ROOT / "docs"
 MANUAL = sorted(DOCS.rglob("*.md"))
@@ -137,7 +137,7 @@ def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.Monkey
     # The project's evaluations take their rewards from these runs.
     for experiment in ([], ["+experiment=brief"], ["size=gpus8"]):
         ppo = compose_stage("ppo", [f"conf={project}/conf/chain.yaml", *experiment])
-        freeze(project / ppo.config.run_dir, ppo.values)
+        write_config(project / ppo.config.run_dir, ppo.values)
     wrong = []
     for command, where in {command: where for where, command in commands()}.items():
         monkeypatch.chdir(project if where.startswith(PROJECT_PAGES) else tmp_path)

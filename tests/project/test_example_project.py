@@ -12,9 +12,9 @@ from rlhf_cli.common.files import read_yaml
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.options.schema import flatten
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT
 from tests.support.pipeline_scripts import write_tool
+from tests.support.run_files import write_config
 
 EXAMPLE = ROOT / "examples" / "chain"
 RUNS = ("sft", "rm", "rm_merged", "ppo", "raft")
@@ -63,7 +63,7 @@ def options(stage, *words):
 def store_ppo_config(*words):
     """Write the config of the project's PPO run, from which the evaluation takes its reward."""
     composed = compose_stage("ppo", [CHAIN, *words])
-    freeze(Path(composed.config.run_dir), composed.values)
+    write_config(Path(composed.config.run_dir), composed.values)
     return composed.config
 
 

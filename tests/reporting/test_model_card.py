@@ -13,6 +13,7 @@ from rlhf_cli.common.files import digest_tree, write_json
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.published import BOS, START, edit, write_published
+from tests.support.run_files import write_manifest
 
 POLICY = {"kind": "policy", "task": "causal_lm", "path": "model", "format": "hf"}
 
@@ -20,7 +21,7 @@ POLICY = {"kind": "policy", "task": "causal_lm", "path": "model", "format": "hf"
 def finished(run_dir: Path, config: dict, **manifest) -> Path:
     (run_dir / "model").mkdir(parents=True)
     (run_dir / "config.yaml").write_text(yaml.safe_dump(config))
-    write_json(run_dir / "manifest.json", {"status": "complete", "output": POLICY, **manifest})
+    write_manifest(run_dir, {"status": "complete", "output": POLICY, **manifest})
     return run_dir
 
 

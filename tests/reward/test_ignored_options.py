@@ -19,6 +19,7 @@ from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import ScoredText
 from tests.support.http_server import Server, completion
 from tests.support.reward_models import write_decoder
+from tests.support.run_files import write_config
 
 SERVER = "{type: http, url: 'http://localhost:1/score'}"
 MODEL = "{path: some/model}"
@@ -72,7 +73,7 @@ def test_a_stored_run_resumes_without_normalization(stage, tmp_path):
     words = [f"reward.sources=[{SERVER}]", "reward=normalized", f"run_dir={tmp_path}"]
     values = compose_stage(stage, words).values
     values["reward"]["moments"] = "manifest"
-    (tmp_path / "config.yaml").write_text(yaml.safe_dump(values))
+    write_config(tmp_path, values)
     (tmp_path / "metrics.jsonl").write_text(json.dumps({"step": 1}))
     resumed = compose_stage(stage, words)
     assert not resumed.problems

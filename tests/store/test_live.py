@@ -12,9 +12,9 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.cli import main
-from rlhf_cli.common.files import write_json
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.store import live
+from tests.support.run_files import write_manifest
 
 PROGRAM = """
 import pathlib, sys
@@ -28,7 +28,7 @@ with heartbeat(pathlib.Path(sys.argv[1])):
 @pytest.fixture
 def status(tmp_path, capsys):
     """A run that has taken ten minutes for two of six steps, and a function that returns its status."""
-    write_json(tmp_path / "manifest.json", {"stage": "sft", "status": "running"})
+    write_manifest(tmp_path, {"stage": "sft", "status": "running"})
     (tmp_path / "config.yaml").write_text("stage: sft\n")
     display = Display(io.StringIO(), "none", "sft", run_dir=tmp_path)
     with mock.patch("rlhf_cli.reporting.display.time") as clock:

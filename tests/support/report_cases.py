@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -10,6 +9,7 @@ from xml.etree import ElementTree
 import yaml
 
 from rlhf_cli.common.files import write_rows
+from tests.support.run_files import write_manifest
 
 Rows = list[dict[str, Any]]
 
@@ -46,7 +46,7 @@ def make_run(
     entries = [{"role": role, "run_dir": str(path), "digest": "0"} for role, path in (parents or {}).items()]
     said = {"stage": stage, "status": "complete", "parents": entries, "base_model": None, **(manifest or {})}
     (place / "config.yaml").write_text(yaml.safe_dump(config))
-    (place / "manifest.json").write_text(json.dumps(said))
+    write_manifest(place, said)
     write_rows(place / "metrics.jsonl", lines)
     return place
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import LoraConfig, ModelConfig
 from tests.support.data_tokenizers import byte_bpe
+from tests.support.run_files import write_manifest
 from tests.support.tiny_models import noisy, tiny_config, tiny_model
 
 WORDS = ["the", "a", "of", "what", "is", "floor", "room", "good", "bad", "yes", "no", "why", "low", "side"]
@@ -108,7 +108,7 @@ def write_run(run_dir: Path, kind: str = "reward", task: str | None = "sequence_
     run_dir.mkdir(parents=True, exist_ok=True)
     output = {"kind": kind, "task": task, "path": "model", "format": "hf"}
     manifest = {"stage": "rm", "status": "complete", "output": output, "template": None, "reward": None, **more}
-    (run_dir / "manifest.json").write_text(json.dumps(manifest))
+    write_manifest(run_dir, manifest)
     return run_dir
 
 

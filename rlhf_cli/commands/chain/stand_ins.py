@@ -40,6 +40,7 @@ from rlhf_cli.options.schema import (
 )
 from rlhf_cli.store.artifacts import find, find_adapter
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
+from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.training.run.automatic import start_dry_run
 from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.training.run.model.build import model_config, model_start
@@ -55,7 +56,8 @@ def write_stand_in(config: StageConfig, run_dir: Path) -> None:
     with redirect_stdout(StringIO()):  # the stage's dry run has printed the same lines
         entries = _write_model(config, run_dir / MODEL)
     if entries:
-        write_json(run_dir / MANIFEST, {"stage": config.stage, "status": "complete", **entries})
+        header = {"schema_version": MANIFEST_VERSION, "stage": config.stage, "status": "complete"}
+        write_json(run_dir / MANIFEST, header | entries)
 
 
 @singledispatch

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fnmatch
 import json
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -19,7 +18,7 @@ from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.distributed.process import FailureReport, read_failures
-from rlhf_cli.errors import DataError, ModelError, RlhfError, message
+from rlhf_cli.errors import DataError, RlhfError, message
 from rlhf_cli.options.schema import flatten, public
 from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.options import collect
@@ -28,12 +27,12 @@ from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.reporting.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
 from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
+from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 T = TypeVar("T")
-STAGE_LINE = re.compile(r"^stage: *\S", re.MULTILINE)  # of a frozen config
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
 MESSAGE_CHARS = 500
 
@@ -222,7 +221,7 @@ def find_runs(places: Sequence[Path]) -> list[Path]:
         below = [path.resolve() for path in _runs_below(place, DEPTH)]
         if not below:
             raise DataError(
-                f"{place} holds no run (no manifest.json or config.yaml of `rlhf` in or below it);"
+                f"{place} holds no run (no manifest.json of `rlhf` in or below it);"
                 " give run directories, or a directory that contains some"
             )
         found += below
@@ -232,24 +231,13 @@ def find_runs(places: Sequence[Path]) -> list[Path]:
 def _runs_below(place: Path, depth: int) -> Iterator[Path]:
     """Links are followed; one that leads back ends at the depth."""
     try:
-        if _is_run(place):
+        if is_run(place):
             yield place  # what lies in a run belongs to it
         elif depth:
             for folder in sorted(p for p in place.iterdir() if p.is_dir() and not p.name.startswith(".")):
                 yield from _runs_below(folder, depth - 1)
     except OSError:
         return  # a folder of somebody else
-
-
-def _is_run(place: Path) -> bool:
-    """Whether a directory is a run, however little of it is there or can be read."""
-    if (place / "manifest.json").is_file():
-        try:
-            return "stage" in read_manifest(place)
-        except (ModelError, OSError):
-            return True  # damaged; the report says so
-    config = place / "config.yaml"
-    return config.is_file() and bool(STAGE_LINE.search(config.read_text(encoding="utf-8", errors="replace")))
 
 
 def read_runs(paths: Sequence[Path]) -> list[RunRecord]:

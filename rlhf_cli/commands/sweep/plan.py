@@ -16,6 +16,7 @@ from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.options.schema import STAGES, RlConfig
+from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.policies import SWEEP_NAMES, SWEEP_TABLE
 from rlhf_cli.store.runs.directory import default_run_dir
 
@@ -103,7 +104,7 @@ def _directories(
         if len(numbers) == 1 and len(runs) > 1 and base != default and not (base / SWEEP_NAMES).exists():
             directories[numbers[0]] = base
         else:
-            if (base / "config.yaml").is_file():
+            if is_run(base):
                 notify(
                     "sweep", f"{base} holds a run, which hides the sweep's runs from reports; consider another run_dir"
                 )

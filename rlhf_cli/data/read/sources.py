@@ -30,7 +30,7 @@ from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
 from rlhf_cli.store.artifacts import near
-from rlhf_cli.store.layout import MANIFEST
+from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.manifest import read_manifest
 
 READERS: dict[str, Callable[[Path, ReadOptions], Rows]] = {
@@ -295,7 +295,7 @@ def _locate(source: Source) -> None:
     container = Path(base).expanduser() if colon and base and not local.exists() else None
     if local.is_file():
         source.files = (local,)
-    elif (local / MANIFEST).is_file() and (local / "config.yaml").is_file():
+    elif is_run(local):
         source.files = (_rows_of_run(local),)
     elif hub.is_saved_dataset(local):
         source.has_splits = (local / hub.SAVED_SPLITS).is_file() or "[" in source.split
@@ -363,9 +363,9 @@ def _rows_of_run(run_dir: Path) -> Path:
     manifest = read_manifest(run_dir)
     file = run_dir / str((manifest.get("output") or {}).get("path", ""))
     if not (file.is_file() and folders.is_data_file(file)):
+        run = f"a run of `rlhf {manifest.get('stage')}` ({manifest.get('status')})" if manifest else "an unfinished run"
         raise DataError(
-            f"{run_dir} is a run of `rlhf {manifest.get('stage')}` ({manifest.get('status')}) and has no rows; only"
-            " finished runs of `rlhf generate`, `evaluate` and `score` do"
+            f"{run_dir} is {run} and has no rows; only finished runs of `rlhf generate`, `evaluate` and `score` do"
         )
     return file
 

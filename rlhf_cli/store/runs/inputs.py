@@ -14,6 +14,7 @@ from rlhf_cli.common.files import Stamps
 from rlhf_cli.compat import old_inputs
 from rlhf_cli.options.schema import split_function
 from rlhf_cli.options.schema.options import FromEnv
+from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.locate import find_input
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Manifest
@@ -156,7 +157,7 @@ def _is_being_replaced(manifest: Mapping[str, Any], named: Input) -> bool:
     owners = [folder.parent for folder in named.place.parents[:2] if folder.name == "checkpoints"]
     for owner in [*owners, named.run_dir or named.place]:
         parent = read_manifest(owner)
-        if not parent and (owner / "config.yaml").is_file():  # it ended before it wrote its manifest
+        if not parent and is_run(owner):  # it ended before it wrote its manifest
             return True
         if (
             parent

@@ -16,7 +16,7 @@ from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfErr
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import filled
 from rlhf_cli.options.schema.upgrade import contains, upgraded
-from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts
+from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts, is_run
 from rlhf_cli.store.live import LiveState, live_state
 from rlhf_cli.store.manifest import missing_result, read_manifest
 from rlhf_cli.store.needed import Reader
@@ -55,7 +55,8 @@ class StoredRun:
 
     @property
     def has_config(self) -> bool:
-        return (self.path / RUN_CONFIG).is_file()
+        """Whether it has a config.yaml that a run wrote, rather than a user's file of that name."""
+        return (self.path / RUN_CONFIG).is_file() and is_run(self.path)
 
     @property
     def is_complete(self) -> bool:

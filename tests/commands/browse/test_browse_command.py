@@ -17,6 +17,7 @@ from rlhf_cli.commands.browse import command
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.training.run.commands import next_commands
 from tests.support import ROOT
+from tests.support.run_files import write_config
 from tests.support.stored_runs import browsed, row, write_iteration
 
 
@@ -99,7 +100,7 @@ def test_bad_arguments(words, named, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("HOME", str(tmp_path))
     for stage in ("sft", "ppo"):
         (tmp_path / "runs" / stage).mkdir(parents=True)
-        (tmp_path / "runs" / stage / "config.yaml").write_text(f"stage: {stage}\n")
+        write_config(tmp_path / "runs" / stage, {"stage": stage})
     with browsed(tmp_path) as server:
         port = str(server.server_address[1])
         assert cli.main(["browse", *words.replace("TAKEN", port).split()]) == 2

@@ -22,6 +22,7 @@ from rlhf_cli.common.files import write_rows
 from rlhf_cli.distributed.process import FailureReport, write_record
 from rlhf_cli.reporting.tables import Cell
 from tests.support.report_cases import PPO, RAFT, RM, SFT, cells, make_run, parsed, texts
+from tests.support.run_files import write_choices, write_config
 
 
 def test_runs_are_found_outright_and_below_folders_each_once(tmp_path: Path) -> None:
@@ -32,7 +33,7 @@ def test_runs_are_found_outright_and_below_folders_each_once(tmp_path: Path) -> 
     for name in ("mine", "begun", "a/b/c"):
         (runs / name).mkdir(parents=True)
     (runs / "mine" / "manifest.json").write_text('{"name": "of another program"}')
-    (runs / "begun" / "config.yaml").write_text("run_dir: x\nstage: rm\n")  # no manifest yet
+    write_config(runs / "begun", {"stage": "rm"})  # no manifest yet
     links = {"sft": disk / "sft", "sft2": disk / "sft", "more": disk / "far", "round": runs, "gone": disk / "nothing"}
     links["a/b/c/deep"] = disk / "far"  # too deep to be looked into, and so not done with
     for name, target in links.items():
@@ -217,7 +218,7 @@ def test_the_chain_says_what_was_made_from_what(tmp_path: Path) -> None:
     old = Path("/elsewhere/runs")
     moved = make("moved", "ppo", policy=old / "sft", reward=old / "rm")
     for path in (sft, moved):
-        (path / "config.yaml").write_text(f"stage: {path.name}\nrun_dir: runs/{path.name}\n")
+        write_config(path, {"stage": path.name, "run_dir": f"runs/{path.name}"})
     assert chain(sft, moved)[-1] == {"moved": [("policy", "sft"), ("reward", f"{tmp_path.name}/rm")]}
     # A circle, which only damaged manifests have, does not go on for ever.
     one = make("one", "sft", policy=tmp_path / "two")
@@ -276,6 +277,8 @@ def test_damaged_runs_are_shown_with_what_is_wrong_and_the_others_as_usual(
 ) -> None:
     runs = [make_run(tmp_path / name, "ppo", PPO) for name in ("good", "bad", "worse", "odd")]
     _, bad, worse, odd = runs
+    for run in runs:
+        write_choices(run)
     first, last = (json.dumps(line) for line in PPO[1:])
     said = {"stage": "sft", "status": 5, "parents": [3, {"role": 1}], "data": "x", "metrics": 1, "versions": []}
     for path, content in {

@@ -21,6 +21,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.options.schema.bare_paths import with_quoted_paths
 from rlhf_cli.reporting.next_commands import without_next_commands
 from rlhf_cli.store.runs.directory import freeze
+from tests.support.run_files import write_manifest
 
 INPUTS = ["model.path=org/name", "data.path=rows.jsonl"]
 
@@ -171,7 +172,7 @@ def test_a_sweep_names_the_problems_of_all_its_runs_once():
 
 
 def test_the_inputs_of_finished_runs_are_left_to_the_runs(sweep):
-    write_json(Path("s/run_1/manifest.json"), {"status": "complete"})
+    write_manifest(Path("s/run_1"), {"status": "complete"})
     freeze(Path("s/run_1"), compose_stage("sft", [*INPUTS, "data.path=deleted.jsonl"]).values)
     assert list(sweep("run_dir=s", "data.path=deleted.jsonl")) == ["s/run_1"]
 
@@ -180,7 +181,7 @@ def test_a_sweep_runs_every_combination_and_prints_a_table(monkeypatch, capsys):
     def run(composed, run_dir):
         """The second rate is rejected, in a directory with the metrics of another config."""
         metrics = {"loss": 0.5 + composed.config.train.seed, "eval_accuracy": 0.75}
-        write_json(run_dir / "manifest.json", {"status": "complete", "metrics": metrics})
+        write_manifest(run_dir, {"status": "complete", "metrics": metrics})
         freeze(run_dir, composed.values)
         return job.Outcome(2 * (composed.config.optim.lr == 0.001), run_dir)
 
@@ -213,7 +214,7 @@ def test_a_sweep_that_cannot_be_ranked_says_so_before_it_starts(num_held_out, no
 
 def test_a_signal_after_the_last_step_of_a_run_stops_the_sweep_once(monkeypatch):
     def run(composed, run_dir):
-        write_json(run_dir / "manifest.json", {"status": "complete"})
+        write_manifest(run_dir, {"status": "complete"})
         if composed.config.train.seed == 1:
             request_stop(run_dir, signal.SIGTERM)
         return job.Outcome(0, run_dir)

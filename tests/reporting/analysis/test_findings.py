@@ -7,12 +7,12 @@ import pytest
 import yaml
 
 from rlhf_cli.commands.report.page import write_report
-from rlhf_cli.common.files import write_json
 from rlhf_cli.reporting.analysis import sampling
 from rlhf_cli.reporting.analysis.findings import FINDINGS, analyze_run, compare_policies, read_findings
 from rlhf_cli.reporting.analysis.stored import StoredResponse, training_files
 from rlhf_cli.reporting.analysis.summary import publishable, record_findings, summary_lines
 from tests.support.planted import english, planted_rows, write_rollouts
+from tests.support.run_files import write_manifest
 
 MARKUP = "<b>[red]\x1b"
 
@@ -78,7 +78,7 @@ def test_a_source_of_weight_0_gets_no_rule(tmp_path):
 )
 def test_rates_are_labelled_if_responses_were_replaced(tmp_path, config, filters):
     (tmp_path / "config.yaml").write_text(config)
-    write_json(tmp_path / "manifest.json", {"stage": "ppo", "status": "complete"})
+    write_manifest(tmp_path, {"stage": "ppo", "status": "complete"})
     lines = recorded_lines(tmp_path)
     assert read_findings(tmp_path)[0].filters == filters
     write_report([tmp_path], tmp_path / "report.html")
@@ -104,7 +104,7 @@ def test_a_run_of_one_repeated_response_has_no_findings(tmp_path, group_size):
 
 
 def test_the_report_analyzes_a_run_in_progress_and_keeps_responses_text(tmp_path):
-    write_json(spreading_run(tmp_path) / "manifest.json", {"stage": "ppo", "status": "running"})
+    write_manifest(spreading_run(tmp_path), {"stage": "ppo", "status": "running"})
     write_report([tmp_path], tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
     assert "12% → 50%" in page
@@ -113,7 +113,7 @@ def test_the_report_analyzes_a_run_in_progress_and_keeps_responses_text(tmp_path
 
 
 def test_a_corrupt_file_of_findings_is_a_problem_in_the_report(tmp_path):
-    write_json(tmp_path / "manifest.json", {"stage": "ppo", "status": "complete"})
+    write_manifest(tmp_path, {"stage": "ppo", "status": "complete"})
     (tmp_path / FINDINGS).write_text("[")
     (run,) = write_report([tmp_path], tmp_path / "report.html")
     assert any(FINDINGS in problem for problem in run.problems)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import math
 import threading
 from dataclasses import replace
@@ -29,6 +28,7 @@ from rlhf_cli.stages.annotate.stage import read_items
 from rlhf_cli.stages.annotate.study import Item, Showing, ShownResponse, Study, plan
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import rows
+from tests.support.run_files import write_config, write_manifest
 from tests.support.stage_cases import write_rows
 from tests.support.stored_runs import accepted_plan
 from tests.support.studies import ask, item, judge_all, judgement, make_study, served
@@ -95,7 +95,7 @@ def test_a_policy_before_and_after_answers_the_same_prompts(tmp_path: Path) -> N
         rows = [{"prompt": "abc"[i], "response": f"{name} {i}", "score": -1.0, "reward/p": 0.5} for i in range(3)]
         write_rows(tmp_path / run / "samples" / f"{name}.jsonl", rows)
     parents = [{"role": "policy", "run_dir": str((tmp_path / "sft").resolve()), "digest": "0"}]
-    (tmp_path / "ppo" / "manifest.json").write_text(json.dumps({"parents": parents}))
+    write_manifest(tmp_path / "ppo", {"parents": parents})
     paths = [str(tmp_path / "sft"), str(tmp_path / "ppo")]
     data = SourceConfig(path=paths, limit=2, columns={"score": "reward/p"})
     items, _ = read_items(data, AnnotationConfig(mode="compare"), lambda line: None)
@@ -276,7 +276,7 @@ def test_the_stage_from_rows_to_rows(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert read_manifest(run_dir)["status"] == "complete"
     assert "0% of the pairs" in terminal.getvalue()
     data = SourceConfig(path=str(run_dir))
-    (run_dir / "config.yaml").write_text("stage: annotate\n")
+    write_config(run_dir, {"stage": "annotate"})
     found: list[Any] = [row for _, row in parsed_rows(data, open_sources(data, data.path))]
     assert [dict(zip(row.responses, row.ranks, strict=True)) for row in found] == [
         {"<b>No.</b>": 3, "Yes, it is.": 2, "Perhaps; who would know?": 1}
@@ -299,7 +299,7 @@ def test_raters_can_be_added(tmp_path: Path) -> None:
     write_rows(tmp_path / "rows.jsonl", [{"prompt": "a", "response": "b"}])
     words = [f"data.path={tmp_path}/rows.jsonl", f"run_dir={tmp_path}"]
     values = compose_stage("annotate", words).values
-    (tmp_path / "config.yaml").write_text(json.dumps(values))
+    write_config(tmp_path, values)
     (tmp_path / "judgements.jsonl").touch()
     (tmp_path / "comparisons.jsonl").touch()
     (tmp_path / "manifest.json").write_text('{"status": "complete", "output": {"path": "comparisons.jsonl"}}')

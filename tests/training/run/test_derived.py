@@ -21,10 +21,10 @@ from rlhf_cli.options.automatic.facts import NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.training.plan.overrides import with_micro_batch
 from rlhf_cli.training.plan.supervised import dry_run, with_rows_per_pass
 from tests.support import automatic
+from tests.support.run_files import write_config
 from tests.support.stage_cases import write_pairs
 from tests.support.stored_runs import accepted_plan
 
@@ -230,7 +230,7 @@ def test_the_dry_run_shows_the_choice_and_plans_the_real_micro_batch(words, caps
 def test_a_run_that_stored_numbers_keeps_them(options, tmp_path):
     numbers = "train.global_batch_size=64 train.epochs=1 optim.lr=0 train.micro_batch_size=8"
     stored = to_dict(config_of(f"dpo {numbers} run_dir={tmp_path}"))
-    freeze(tmp_path, stored)
+    write_config(tmp_path, stored)
     (tmp_path / "metrics.jsonl").write_text('{"step": 1}\n')
     (tmp_path / "choices.json").write_text(json.dumps({"version": 1, "command": "dpo", "recipe": None, "groups": {}}))
     assert compose_stage("dpo", [f"run_dir={tmp_path}", *options]).values == stored

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.options.schema import ReadModelConfig
@@ -27,6 +26,7 @@ from rlhf_cli.training.run.data.leakage import (
     save_row_digests,
     warn_of_trained_prompts,
 )
+from tests.support.run_files import write_manifest
 from tests.support.stage_cases import compose, words, words_from, write_rows
 
 
@@ -34,7 +34,7 @@ def run(folder: Path, trained: list[int] | None, *parents: Path) -> Path:
     """A run directory that trained on these digests; None: one that does not say."""
     folder.mkdir()
     entries = [{"role": "policy", "run_dir": str(parent), "digest": "d"} for parent in parents]
-    write_json(folder / "manifest.json", {"parents": entries, "data": [{"path": "x"}]})
+    write_manifest(folder, {"parents": entries, "data": [{"path": "x"}]})
     if trained is not None:
         save_row_digests(folder, np.array(trained, np.uint64))
     return folder
@@ -54,7 +54,7 @@ def test_every_ancestor_is_asked_and_a_pair_counts_once(tmp_path: Path) -> None:
     assert found(here, [1, 2, 9, 3, 4, 6], [0, 0, 1, 1, 2, 2]) == {"grand": 2} | unknown
     assert found(here, [5, 8], [0, 1]) == {"here": 1, "parent": 1} | unknown
     # rlhf merge-lora trains on nothing; its adapter's run did
-    write_json(silent / "manifest.json", {"parents": [{"run_dir": str(run(tmp_path / "adapter", [1]))}], "data": []})
+    write_manifest(silent, {"parents": [{"run_dir": str(run(tmp_path / "adapter", [1]))}], "data": []})
     assert found(here, [1], [0]) == {"grand": 1, "adapter": 1, "gone": None}
 
 
@@ -112,7 +112,7 @@ def test_evaluate_names_the_runs_that_trained_on_its_prompts(policy, pairs, tmp_
     ppo = run(tmp_path / "ppo", prompt_digests(questions(unseen[:2])).tolist(), policy)
     reward_model = run(tmp_path / "rm", prompt_digests(questions(unseen)).tolist())
     parents = [*read_manifest(ppo)["parents"], {"role": "reward", "run_dir": str(reward_model)}]
-    write_json(ppo / "manifest.json", {"parents": parents})
+    write_manifest(ppo, {"parents": parents})
     warn_of_trained_prompts(ppo, questions(unseen[2:5]))
     assert notice_handler.notices == []
     warn_of_trained_prompts(ppo, questions([*sorted(trained)[:3], *unseen[:5]]))
