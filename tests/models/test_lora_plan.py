@@ -60,6 +60,25 @@ def test_named_targets(name: str, wanted: str | list[str], expected: set[str]) -
     assert targets(name, wanted) == expected
 
 
+@pytest.mark.parametrize("name", ["llama", "glm4_moe", "granitemoehybrid", "gemma3"])
+def test_all_linear_means_the_same_in_a_list(name: str) -> None:
+    model = family_model(name)
+    for wanted in (["all-linear"], ["q_proj", "ALL-LINEAR"]):
+        assert plan_lora(model, LoraConfig(target_modules=wanted)) == plan_lora(model, LoraConfig())
+    with pytest.raises(ModelError, match="'lm_haed'"):
+        plan_lora(model, LoraConfig(target_modules=["all-linear", "lm_haed"]))
+
+
+@pytest.mark.parametrize("targeting", ["plan", "legacy"])
+def test_a_list_adds_the_head_to_all_linear(targeting: str) -> None:
+    settings = {"target_modules": ["all-linear", "lm_head"], "targeting": targeting}
+    names = {"q_proj", "k_proj", "v_proj", "o_proj", *MLP, "lm_head"}
+    assert trained("llama", **settings).peft_config["default"].target_modules == names
+    reference = get_peft_model(family_model("llama"), PeftLoraConfig(r=2, target_modules=list(names)))
+    plan = plan_lora(family_model("llama"), LoraConfig(r=2, **settings))
+    assert plan.num_parameters == reference.get_nb_trainable_parameters()[0]
+
+
 def test_all_linear_skips_what_mambas_kernels_read_directly() -> None:
     plan = plan_lora(family_model("granitemoehybrid"), LoraConfig())
     assert list(plan.skipped) == ["model.layers.0.mamba.out_proj"]

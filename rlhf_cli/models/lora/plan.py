@@ -106,20 +106,21 @@ def plan_lora(model: PreTrainedModel, lora: LoraConfig, train_vision: str = "non
 def _select_layers(model: PreTrainedModel, text: Mapping[str, nn.Module], lora: LoraConfig) -> _Selection:
     """Apply lora.target_modules to `text`, the modules of the language model."""
     experts = expert_parameters(text)
-    if _is_all_linear(lora):
-        linear = [name for name in linear_modules(model) if name in text]
-        skipped = {name: reason for name in linear if (reason := _why_not_by_default(model, name))}
-        return _Selection([name for name in linear if name not in skipped], experts, skipped)
-
     candidates = [name for name in linear_modules(model, with_head=True) if name in text]
-    linear, experts = _match_names(model, lora, candidates, experts)
-    for name in linear:
+    named, named_experts = _match_names(model, lora, candidates, experts)
+    for name in named:
         if is_forbidden_target(model, _leaf(name)):
             raise ModelError(
                 f"lora.target_modules: PEFT cannot adapt {name}, since Mamba's kernels read its weight directly;"
                 f" remove it, or use {ALL_LINEAR}"
             )
-    return _Selection(linear, experts, skipped={})
+    if not _has_all_linear(lora):
+        return _Selection(named, named_experts, skipped={})
+
+    others = [name for name in linear_modules(model) if name in text and name not in named]
+    skipped = {name: reason for name in others if (reason := _why_not_by_default(model, name))}
+    selected = {*named, *others} - skipped.keys()
+    return _Selection([name for name in candidates if name in selected], experts, skipped)
 
 
 def _vision_modules(model: PreTrainedModel, train_vision: str) -> list[str]:
@@ -174,13 +175,16 @@ def linear_modules(model: PreTrainedModel, with_head: bool = False) -> list[str]
 
 def lora_targets(model: PreTrainedModel, lora: LoraConfig) -> list[str]:
     """Full names of the linear layers in any tower that lora.target_modules matches (lora.targeting=legacy)."""
-    if _is_all_linear(lora):
-        return linear_modules(model)
-    return _match_names(model, lora, linear_modules(model, with_head=True), [])[0]
+    named, _ = _match_names(model, lora, linear_modules(model, with_head=True), [])
+    return list(dict.fromkeys([*linear_modules(model), *named])) if _has_all_linear(lora) else named
 
 
-def _is_all_linear(lora: LoraConfig) -> bool:
-    return isinstance(lora.target_modules, str) and lora.target_modules.lower() == ALL_LINEAR
+def _entries(lora: LoraConfig) -> list[str]:
+    return [lora.target_modules] if isinstance(lora.target_modules, str) else lora.target_modules
+
+
+def _has_all_linear(lora: LoraConfig) -> bool:
+    return any(entry.lower() == ALL_LINEAR for entry in _entries(lora))
 
 
 def expert_parameters(modules: Mapping[str, nn.Module]) -> list[str]:
@@ -198,7 +202,7 @@ def _match_names(
     model: PreTrainedModel, lora: LoraConfig, linear: list[str], experts: list[str]
 ) -> tuple[list[str], list[str]]:
     """The linear layers and expert parameters that the names, name suffixes or patterns in the option match."""
-    wanted = [lora.target_modules] if isinstance(lora.target_modules, str) else lora.target_modules
+    wanted = [entry for entry in _entries(lora) if entry.lower() != ALL_LINEAR]
     names = {name: {name} for name in (*linear, *experts)}  # target -> the names that select it
 
     def is_wanted(name: str) -> bool:
