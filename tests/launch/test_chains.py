@@ -337,6 +337,83 @@ def test_a_variable_that_names_another_model_is_a_change(rlhf, monkeypatch, firs
     assert "model.path" in rlhf("sft", "model.path=${oc.env:MODEL}", exit_code=2)
 
 
+def function_source(options):
+    return f"reward.sources=[{{type: function, path: reward.py, {options}}}]"
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+@pytest.mark.parametrize(
+    ("name", "key", "option"),
+    [
+        ("sft", "model.path", "model.path='org/VALUE'"),
+        ("sft", "data.columns.prompt", "data.columns={prompt: 'VALUE'}"),
+        ("dpo", "dpo.loss", "dpo.loss='loss.py:VALUE'"),
+        ("ppo", "generation.stop[1]", "generation.stop=[end,'VALUE']"),
+        ("ppo", "reward.sources[0].function", function_source("function: 'VALUE'")),
+        ("ppo", "reward.sources[0].kwargs.max_tokens", function_source("function: f, kwargs: {max_tokens: 'VALUE'}")),
+    ],
+)
+def test_another_value_of_a_variable_is_like_an_edit(rlhf, monkeypatch, name, key, option, is_finished):
+    start = [name] if key == "model.path" else [name, "model.path=base"]
+    command = [*start, option.replace("VALUE", "${oc.env:CHOICE}")]
+    monkeypatch.setenv("CHOICE", "first")
+    rlhf(*command)
+    assert "finished already" in rlhf(*command, "resume=redo")
+    monkeypatch.setenv("CHOICE", "second")
+    assert "finished already" in rlhf(*start, option.replace("VALUE", "first"))
+    if not is_finished:
+        force_status(Path("runs", name), "interrupted")
+        Path("runs", name, "checkpoints/step_00000001").mkdir(parents=True)
+    assert key in rlhf(*command, exit_code=2)
+    assert key in rlhf(*start, option.replace("VALUE", "second"), exit_code=2)
+    assert "runs again" in rlhf(*command, "resume=redo")
+    monkeypatch.setenv("CHOICE", "first")
+    assert "restored from" in rlhf(*command, "resume=redo")
+
+
+@pytest.mark.parametrize(
+    ("variable", "option"),
+    [
+        ("ANY", "data.cache_dir='VALUE'"),
+        ("ANY", "reward.sources=[{type: http, url: 'http://localhost/VALUE'}]"),
+        ("ANY", function_source("function: f, kwargs: {api_key: 'VALUE'}")),
+        ("ANY", function_source("function: f, kwargs: {database: 'postgres://me:VALUE@localhost'}")),
+        ("HUB_TOKEN", function_source("function: f, kwargs: {header: 'Bearer VALUE'}")),
+    ],
+)
+def test_secrets_and_neutral_variables_have_no_digest_and_may_change(rlhf, monkeypatch, variable, option):
+    command = ["ppo", "model.path=base", option.replace("VALUE", f"${{oc.env:{variable}}}"), "resume=redo"]
+    monkeypatch.setenv(variable, "first")
+    rlhf(*command)
+    assert read_manifest(Path("runs/ppo"))["made_from"]["names"] == {}
+    monkeypatch.setenv(variable, "second")
+    assert "finished already" in rlhf(*command)
+
+
+def test_a_variable_without_a_digest_or_a_value_is_no_change(rlhf, monkeypatch):
+    option = "data.columns={prompt: '${oc.env:CHOICE}'}"
+    monkeypatch.setenv("CHOICE", "first")
+    rlhf("sft", option)
+    monkeypatch.delenv("CHOICE")
+    assert "finished already" in rlhf("sft")
+    made_from = read_manifest(Path("runs/sft"))["made_from"]
+    update_manifest(Path("runs/sft"), started_by="0.8.0", made_from=made_from | {"names": {}})
+    monkeypatch.setenv("CHOICE", "second")
+    assert "finished already" in rlhf("sft", option, "resume=redo")
+
+
+def test_partial_results_depend_on_variables_but_not_on_secrets(rlhf, monkeypatch):
+    source = function_source("function: '${oc.env:CHOICE}', kwargs: {key: '${oc.env:ANY}'}")
+
+    def folder(choice, secret):
+        monkeypatch.setenv("CHOICE", choice)
+        monkeypatch.setenv("ANY", secret)
+        config = api.compose("score", ["data.path=data.jsonl", source])
+        return open_unfinished(Run(config, Path("runs/score"), None, None, None), to_dict(config.reward), alone=False)
+
+    assert folder("f", "first") == folder("f", "second") != folder("g", "second")
+
+
 def test_a_variable_may_follow_a_moved_input(rlhf, monkeypatch):
     monkeypatch.setenv("MODEL", "base")
     rlhf("sft", "model.path=${oc.env:MODEL}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,7 +16,7 @@ from rlhf_cli.options.automatic.resolver import Record
 from rlhf_cli.options.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZED
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.automatic.table import rules_of
-from rlhf_cli.options.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, to_dict
+from rlhf_cli.options.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, to_dict, written
 from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
 from rlhf_cli.options.schema.options import AUTO, collect
@@ -24,6 +25,7 @@ from rlhf_cli.store.manifest import (
     with_derived_values,
 )
 from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.store.runs.variables import map_strings, strings
 
 MICRO_BATCH = "train.micro_batch_size"
 
@@ -42,12 +44,22 @@ class Differences(NamedTuple):
     values: dict[str, Any]
 
 
+@dataclass(frozen=True)
+class EarlierValue:
+    """The unknown value that a string with variables had in a run."""
+
+    written: str
+
+    def __repr__(self) -> str:
+        return repr(self.written)
+
+
 def compare_options(
     run: StoredRun, values: dict[str, Any], commanded: Collection[str], spelled: Callable[[str], str]
 ) -> Differences:
     """Compare values rather than spellings: paths by their content, and automatic options by what they stand for.
 
-    Texts are compared as they are with the variables of now, so that a new token in one of them is no other config.
+    A value from the environment is compared with its recorded digest. A secret has none, so it may change.
 
     Args:
         commanded: The options that the command sets itself.
@@ -91,7 +103,7 @@ def _meanings(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the run's options and the command's by full key, in forms that are equal if they train alike."""
     stored = run.located_config(values)
-    before = _compared(with_derived_values(stored, run.manifest))
+    before = _compared(with_derived_values(_with_earlier_variables(stored, run, values), run.manifest))
     after = _compared(with_derived_values(values, run.manifest))
     for options in (before, after):
         options["defaults_of"] = release_of_defaults(options["defaults_of"], run.manifest)
@@ -106,6 +118,18 @@ def _meanings(
             before[key] = now if as_typed(was) == as_typed(now) else was
             after[key] = now
     return before, after
+
+
+def _with_earlier_variables(stored: dict[str, Any], run: StoredRun, values: dict[str, Any]) -> Any:
+    """Return a stored config in which a variable equals the command's value only if it had that value in the run."""
+    references = strings(written(run.config))
+    now = strings(values)
+    earlier = {
+        key: now[key] if is_same else EarlierValue(references[key])
+        for key, is_same in run.compare_variables(values).items()
+        if key in references
+    }
+    return map_strings(stored, earlier.get)
 
 
 def _repeated_penalty(lines: Lines, after: dict[str, Any], commanded: Collection[str]) -> dict[str, Any]:
@@ -159,6 +183,8 @@ def _describe_change(name: str, was: Any, now: Any, run_dir: Path) -> Iterator[s
                 yield f"{name}.{key}: {explanation}"
                 continue
             yield from _describe_change(f"{name}.{key}", was.get(key, "unset"), now.get(key, "unset"), run_dir)
+    elif isinstance(was, EarlierValue):
+        yield f"{name}: {was.written} had another value in this run"
     elif public(was) == public(now):
         advice = f"If only an access token has changed, update it in {run_dir / 'config.yaml'} too"
         reference = "a token given as ${oc.env:NAME} may change at any time"

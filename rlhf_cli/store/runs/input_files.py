@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -17,7 +15,6 @@ from rlhf_cli.data.read.sources import local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten, split_function
 from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS
-from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.store.artifacts import TOKENIZER_FILES, find, model_differs
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint, model_files
 from rlhf_cli.store.locate import run_of
@@ -249,14 +246,8 @@ def record_inputs(config: Mapping[str, Any], earlier: Mapping[str, RecordedInput
     return records
 
 
-def variable_names(config: Mapping[str, Any]) -> dict[str, str]:
-    """A digest of each input's name that comes from the environment, by option; config.yaml has only the variable."""
-    named = (entry for entry in _named(dict(flatten(config))) if isinstance(entry.path, FromEnv))
-    return {entry.option: sha256(os.fsencode(entry.path)).hexdigest() for entry in named}
-
-
 def as_entry(run_dir: Path, records: Mapping[str, RecordedInput], names: Mapping[str, str]) -> dict[str, Any]:
-    """The manifest's `made_from`. Its run_dir makes the paths relative, see `find_input`. names: `variable_names`."""
+    """The manifest's `made_from`. Its run_dir makes the paths relative (`find_input`). names: `variable_digests`."""
     inputs = [record.input._asdict() | {"files": record.files} for record in records.values()]
     return {"run_dir": str(run_dir.resolve()), "inputs": inputs, "names": dict(names)}
 

@@ -31,8 +31,8 @@ from rlhf_cli.store.runs.input_files import (
     differs,
     record_inputs,
     recorded_inputs,
-    variable_names,
 )
+from rlhf_cli.store.runs.variables import variable_digests
 
 SCHEMA_VERSION = MANIFEST_VERSION
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
@@ -56,7 +56,6 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
     keeps_inputs = is_resumed or (run_dir / JUDGEMENTS).is_file()
     earlier = recorded_inputs(run_dir, old) if keeps_inputs else {}
     records = record_inputs(config, earlier)
-    names = variable_names(config) | (resumed.get("made_from") or {}).get("names", {})
     edits = accept_code_edits(run_dir, config, old, records, is_resumed)
 
     manifest: Manifest = {
@@ -75,7 +74,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "template_options": resumed.get("template_options"),
         "parents": parent_runs,
         "inputs": inputs(config, parent_runs),
-        "made_from": as_entry(run_dir, _as_first_read(earlier, records), names),
+        "made_from": as_entry(run_dir, _as_first_read(earlier, records), variable_digests(config)),
         "input_runs": old.get("input_runs", {}) if is_resumed else _input_runs(records),
         "reward": None,
         "data": old.get("data", []),

@@ -14,15 +14,16 @@ from rlhf_cli.common.files import read_yaml
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.options.schema.options import filled
+from rlhf_cli.options.schema.options import REFERENCE, FromEnv, filled
 from rlhf_cli.options.schema.upgrade import contains, upgraded
 from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts, is_run
 from rlhf_cli.store.live import LiveState, live_state
 from rlhf_cli.store.manifest import missing_result, read_manifest
 from rlhf_cli.store.needed import Reader
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.input_files import files_of, named_inputs, recorded_inputs, variable_names
+from rlhf_cli.store.runs.input_files import files_of, named_inputs, recorded_inputs
 from rlhf_cli.store.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
+from rlhf_cli.store.runs.variables import strings, value_digest
 
 
 @dataclass(frozen=True)
@@ -156,12 +157,24 @@ class StoredRun:
         for option, stored in self.inputs.items():
             if now := stored.located if stored.recorded.kind == "base" else named.get(option):  # no option names a base
                 compared[option] = ComparedInput(now, stored.future_state_of(now, upcoming or {}))
-        names = (self.manifest.get("made_from") or {}).get("names") or {}
-        for option, name in variable_names(command).items():
-            has_same_files = option in compared and compared[option].state == "same"
-            if names.get(option, name) != name and option in named and not has_same_files:
+        for option, is_same in self.compare_variables(command).items():
+            if not is_same and option in named and isinstance(named[option].path, FromEnv):
                 compared[option] = ComparedInput(named[option], "changed")
         return list(compared.values())
+
+    def compare_variables(self, command: Mapping[str, Any]) -> dict[str, bool]:
+        """Return whether a config has the values that the run took from the environment, by key.
+
+        A path may differ if it leads to the same input. A reference to an unset variable is not compared.
+        """
+        digests = (self.manifest.get("made_from") or {}).get("names") or {}
+        texts = {key: text for key, text in strings(command).items() if key in digests and not REFERENCE.search(text)}
+        differing = {key: text for key, text in texts.items() if value_digest(text) != digests[key]}
+        for now in named_inputs(command) if differing else ():
+            stored = self.inputs.get(now.option) if differing.get(now.option) == now.path else None
+            if stored and (stored.state_of(now) == "same" or stored.is_named_by(now)):
+                del differing[now.option]
+        return {key: key not in differing for key in texts}
 
     def as_reader(self) -> Reader:
         """Return what the run names as its inputs, even if one of its files is corrupt or it has not started."""

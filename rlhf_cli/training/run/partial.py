@@ -18,6 +18,7 @@ from rlhf_cli.options.schema import to_dict
 from rlhf_cli.store.layout import PARTS, PARTS_VERSION, PARTS_VERSION_FILE
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.input_files import code_digests, named_inputs, recorded_inputs
+from rlhf_cli.store.runs.variables import with_variable_values
 from rlhf_cli.training.run.session import Run
 
 MADE = "made.json"
@@ -33,8 +34,10 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     made_from: plain values, digests of files and models among them. alone: results of all other inputs are removed.
     """
     root = run.run_dir / PARTS
-    key = result_keys(_without_paths(made_from, _contents(run)))[0]
-    folders = [root / name for name in (key, *earlier_keys(run.run_dir, made_from))]
+    by_content = _without_paths(made_from, _contents(run))
+    key = result_keys(with_variable_values(by_content, to_dict(run.config)))[0]
+    by_reference = result_keys(by_content)[0]  # releases up to 0.8.0 knew a variable only by its name
+    folders = [root / name for name in (key, by_reference, *earlier_keys(run.run_dir, made_from))]
     # Results keep the name that an earlier release gave them, because the names of others are derived from it.
     parts = next((folder for folder in folders if folder.is_dir()), folders[0])
     others = [path for path in root.glob("*") if path.is_dir() and path != parts]
