@@ -43,6 +43,8 @@ def differences(command, *more, released=RELEASED):
     now = dict(flatten(upgraded(STAGES[stage].config, composed.values)))  # resets the same unread options
     if not any(word.startswith(("run_dir=", "conf=")) for word in more):  # a stored run keeps even these
         then |= {key: "auto" for key in then if (key.partition(".alarms.")[2], then[key]) in WITHDRAWN_VALUES}
+    if (then.get("train.keep_checkpoints"), now.get("train.keep_checkpoints")) == (2, "auto"):  # it keeps as many
+        then["train.keep_checkpoints"] = "auto"
     return {key: (then.get(key), now.get(key)) for key in then | now if then.get(key) != now.get(key)}
 
 
@@ -107,6 +109,17 @@ def test_a_run_of_0_7_0_resumes_with_or_without_the_option(tmp_path, more, resum
     (tmp_path / "manifest.json").write_text('{"started_by": "0.7.0"}')
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     assert accepted_plan(tmp_path, compose_stage("ppo", [*words, *more]).values, resume).step is Step.RESUME
+
+
+@pytest.mark.parametrize(
+    ("last_release", "more", "expected"),
+    [("0.8.0", [], "auto"), ("0.8.0", ["train.keep_checkpoints=2"], 2), ("0.9.0", [], 2)],
+)
+def test_an_upgrade_keeps_no_more_checkpoints(tmp_path, last_release, more, expected):
+    take_directory(tmp_path, "new", RELEASED_0_7["sft"]).close()
+    write_manifest(tmp_path, {"started_by": "0.7.0", "versions": {"rlhf-cli": last_release}})
+    (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
+    assert compose_stage("sft", [f"run_dir={tmp_path}", *more]).values["train"]["keep_checkpoints"] == expected
 
 
 def test_a_recipe_within_a_project_is_restored_for_its_own_stage(tmp_path):

@@ -11,6 +11,7 @@ from safetensors.torch import load_file, save_file
 from rlhf_cli.common.files import check_space, directory_aside, write_json
 from rlhf_cli.distributed.checkpoint import CheckpointPart
 from rlhf_cli.distributed.ranks import Ranks
+from rlhf_cli.options.schema.sections import TrainConfig
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
 from rlhf_cli.training.run.saving.contents import Output, WeightSource
 from rlhf_cli.training.run.session import Run
@@ -47,9 +48,11 @@ class StandInRun:
         result_models: The space to reserve for the results, in models.
     """
 
-    def __init__(self, run_dir, save_every=0, best_step=None, is_held=True, result_models=2):
+    def __init__(
+        self, run_dir, save_every=0, best_step=None, is_held=True, result_models=2, keep=TrainConfig.keep_checkpoints
+    ):
         write_json(run_dir / "manifest.json", {"status": "running"})
-        config = SimpleNamespace(train=SimpleNamespace(save_every=save_every, keep_checkpoints=2, seed=0))
+        config = SimpleNamespace(train=SimpleNamespace(save_every=save_every, keep_checkpoints=keep, seed=0))
         self.best_step = best_step
         self.values = torch.zeros(MODEL_BYTES // 4)
         self.source = WeightSource(self.gather, MODEL_BYTES, self._hold if is_held else None)

@@ -50,6 +50,7 @@ MODES = {
     "Decided for each reward source": "reward.sources* raft.min_reward",
     "A sample of the rows, whereas a number takes the last ones": "data.validation_split_percentage",
     "Follows the time that training and saving take": "train.save_every",
+    "Follows the reason for each checkpoint": "train.keep_checkpoints",
     "Follows the number of iterations, the KL or the responses during training": "train.eval_every *.alarms.*",
     "Changes only the speed": "*.share_prompts model.attn_implementation generation.vllm.memory",
     "Describes one start of a command": "resume launch.* logging.progress",

@@ -18,6 +18,11 @@ from rlhf_cli.options.schema.options import (
     unread,
 )
 
+KEEP_CHECKPOINTS_HELP = (
+    "number of recent checkpoints to keep; auto = 2, or 1 of those saved every 30 minutes, which are all deleted when"
+    " the run is complete"
+)
+
 
 @dataclass
 class OptimConfig(Options):
@@ -114,7 +119,7 @@ class TrainConfig(ParallelConfig):
         affects_result=False,
     )
     log_every: int = opt(1, "steps between lines in metrics.jsonl", ge=1, affects_result=False)
-    keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1, affects_result=False)
+    keep_checkpoints: IntOrAuto = opt(UnsetInt(2), KEEP_CHECKPOINTS_HELP, ge=1, affects_result=False)
     seed: int = opt(0, "random seed for data order, new weights and dropout", ge=0)
     early_stopping: EarlyStoppingConfig = section(EarlyStoppingConfig, "early stopping")
 

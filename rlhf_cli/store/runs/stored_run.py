@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_yaml
+from rlhf_cli.compat.kept_checkpoints import with_default_checkpoints
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES
@@ -103,6 +104,7 @@ class StoredRun:
         for key in self.manifest.get("dated_options", []):
             if not contains(values, key.split(".")):  # it would get the value for earlier releases
                 raise self._unreadable(f"lacks {key}")
+        values = with_default_checkpoints(self.path, values)
         return with_reasoning_shown(self.path, upgraded(STAGES[values["stage"]].config, filled(values)))
 
     def _unreadable(self, problem: str) -> ConfigError:

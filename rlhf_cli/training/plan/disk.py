@@ -19,7 +19,7 @@ from rlhf_cli.distributed.checkpoint import HEADROOM_BYTES
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.training.plan.fit import gib
-from rlhf_cli.training.run.saving.schedule import has_fixed_interval
+from rlhf_cli.training.run.saving.schedule import has_fixed_interval, num_kept
 from rlhf_cli.training.run.session import TrainingConfig
 
 # The files of an earlier start, whose space a resumed run does not need again.
@@ -97,10 +97,12 @@ chain_uses: ContextVar[list[DiskUse]] = ContextVar("chain_uses")  # set while a 
 def _num_checkpoints(needs: DiskNeeds, config: TrainingConfig) -> tuple[int, int]:
     """Return how many are stored between saves and during one, since an old one goes when the new one is complete."""
     train = config.train
+    most = num_kept(train.save_every, train.keep_checkpoints)
     if not train.save_every:
-        return 1, 2
+        num_stored = min(most, max(needs.num_steps - 1, 1))  # the last step gets none
+        return num_stored, num_stored + 1
     num_written = math.ceil(needs.num_steps / train.save_every)
-    num_stored = min(num_written, train.keep_checkpoints)
+    num_stored = min(num_written, most)
     return num_stored, min(num_written, num_stored + 1)
 
 

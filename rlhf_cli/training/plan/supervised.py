@@ -60,6 +60,7 @@ from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text
 from rlhf_cli.training.run.model.build import check_rows, model_config, model_start
 from rlhf_cli.training.run.model.start import Start, changes_base, describe_adapter, find_start
 from rlhf_cli.training.run.model.untrained_tokens import describe_check
+from rlhf_cli.training.run.saving.schedule import num_kept
 from rlhf_cli.training.run.session import Run
 
 Rows = list[tuple[str, str]]
@@ -423,7 +424,9 @@ def describe_storage(host: int, checkpoint: int, train: Any, for_vllm: int = 0) 
         train: Settings with `save_every` and `keep_checkpoints`.
         for_vllm: Bytes of the weights that each node keeps for vLLM.
     """
-    saved = f"{train.keep_checkpoints} kept" if train.save_every else "written every half hour"
+    saved = f"{num_kept(train.save_every, train.keep_checkpoints)} kept"
+    if not train.save_every:
+        saved += ", written every half hour"
     if isinstance(train.save_every, Unset):
         saved += "; spaced to take at most 5% of the time (train.save_every=auto)"
     offloaded = f"{gib(host)} per rank, offloaded" if host else "nothing offloaded"

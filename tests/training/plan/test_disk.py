@@ -59,6 +59,7 @@ def measure_run(ranks, run_dir, **arguments):
     "command",
     [
         "sft train.max_steps=4",
+        "sft train.max_steps=6 train.keep_checkpoints=3",
         "sft train.max_steps=5 train.save_every=1 lora=r16 model.dtype=bf16",
         "sft train.save_every=100 model.trainable.mode=lisa model.trainable.lisa_layers=1",
         "rm train.max_steps=4 train.eval_every=1",

@@ -23,7 +23,13 @@ from rlhf_cli.options.schema.options import (
     unread,
 )
 from rlhf_cli.options.schema.reward import RlRewardConfig, ScorePlan, source_names
-from rlhf_cli.options.schema.sections import LoggingConfig, OptimConfig, ParallelConfig, TaxConfig
+from rlhf_cli.options.schema.sections import (
+    KEEP_CHECKPOINTS_HELP,
+    LoggingConfig,
+    OptimConfig,
+    ParallelConfig,
+    TaxConfig,
+)
 from rlhf_cli.options.schema.stages.base import ContextModel, TrainingStageConfig
 
 # Options of reward that nothing reads without sources. `moments` only qualifies `normalize`, and stored runs set it.
@@ -84,7 +90,7 @@ class RlTrainConfig(ParallelConfig):
         ge=0,
         affects_result=False,
     )
-    keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1, affects_result=False)
+    keep_checkpoints: IntOrAuto = opt(UnsetInt(2), KEEP_CHECKPOINTS_HELP, ge=1, affects_result=False)
     seed: int = opt(0, "seed for prompt order, sampling and new weights", ge=0)
 
     @property

@@ -36,7 +36,7 @@ from rlhf_cli.training.run.edited_code import apply_code_changes
 from rlhf_cli.training.run.model.writer import MODEL
 from rlhf_cli.training.run.saving.contents import Output, Weights, WeightSource
 from rlhf_cli.training.run.saving.kept_weights import KeptWeights, best_dir, kept_steps
-from rlhf_cli.training.run.saving.schedule import Reason, has_fixed_interval, save_reason, wait_seconds
+from rlhf_cli.training.run.saving.schedule import Reason, has_fixed_interval, num_kept, save_reason, wait_seconds
 from rlhf_cli.training.run.saving.space import free_space, leaves_space
 from rlhf_cli.training.run.session import Run, TrainingConfig
 
@@ -203,7 +203,7 @@ class Checkpointer:
 
     def _num_to_keep(self) -> int:
         """Return how many checkpoints can stay, including a new optional one; 0 if it does not fit. Rank 0 only."""
-        most = self._run.config.train.keep_checkpoints if self._save_every else 1
+        most = num_kept(self._save_every, self._run.config.train.keep_checkpoints)
         fewest = most if has_fixed_interval(self._save_every) else 1
         num_bytes = self._checkpoint_bytes() + self._kept.held_bytes(self._kept_steps())
         for keep in range(most, fewest - 1, -1):

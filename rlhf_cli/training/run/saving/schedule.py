@@ -34,6 +34,11 @@ def has_fixed_interval(save_every: int) -> bool:
     return save_every > 0 and not isinstance(save_every, Unset)
 
 
+def num_kept(save_every: int, keep_checkpoints: int) -> int:
+    """Return how many scheduled checkpoints are kept during training. By default, only one half-hourly one is."""
+    return 1 if isinstance(keep_checkpoints, Unset) and not save_every else int(keep_checkpoints)
+
+
 def save_reason(
     save_every: int, step: int, *, is_last: bool = False, is_stopping: bool = False, has_waited: bool = False
 ) -> Reason | None:

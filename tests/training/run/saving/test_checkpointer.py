@@ -57,6 +57,17 @@ def test_a_resumed_run_has_the_weights_that_its_checkpoint_refers_to(tmp_path, i
     assert (stored(tmp_path), stored(tmp_path, "best")) == ([5], [2, 5])
 
 
+@pytest.mark.parametrize(
+    ("keep", "capacity", "expected"), [(UnsetInt(2), 99, [6]), (2, 99, [5, 6]), (4, 99, [3, 4, 5, 6]), (4, 9, [5, 6])]
+)
+def test_half_hourly_checkpoints_are_kept_as_requested_if_they_fit(tmp_path, limit_disk, keep, capacity, expected):
+    limit_disk(capacity)
+    run = StandInRun(tmp_path, keep=keep).train(7)
+    assert stored(tmp_path) == expected
+    run.finalize()
+    assert stored(tmp_path) == []
+
+
 def test_a_failed_checkpoint_leaves_held_weights_in_memory_and_nothing_on_disk(tmp_path, monkeypatch):
     def exceed_quota(run, directory):
         raise OSError("Disk quota exceeded")
