@@ -24,6 +24,8 @@ from tests.support.stored_runs import accepted_plan, take_directory
 RELEASED = json.loads(lzma.decompress((FOLDER / "0.5.0.settings.xz").read_bytes()))
 RELEASED_0_6 = json.loads(lzma.decompress((FOLDER / "0.6.0.settings.xz").read_bytes()))
 RELEASED_0_7 = json.loads(lzma.decompress((FOLDER / "0.7.0.settings.xz").read_bytes()))
+RELEASED_0_8 = json.loads(lzma.decompress((FOLDER / "0.8.0.settings.xz").read_bytes()))
+RECENT = {"0.7.0": RELEASED_0_7, "0.8.0": RELEASED_0_8}
 OLD = "defaults_of=0.5.0"
 REWARD = "reward.sources=[{path:org/rm}]"
 # The limits that discarded healthy policies, or warned of them, are not restored.
@@ -93,20 +95,24 @@ def test_the_defaults_and_recipes_of_0_6_0_are_restored():
 
 
 @pytest.mark.slow
-def test_the_defaults_and_recipes_of_0_7_0_are_restored():
+@pytest.mark.exhaustive_cases("0.7.0")
+@pytest.mark.parametrize("release", RECENT)
+def test_the_defaults_and_recipes_of_later_releases_are_restored(release):
     is_tried = re.compile(r"[\w-]+$|.*reward\.sources|(ppo|grpo|raft) conf=").match
-    for command in filter(is_tried, RELEASED_0_7):
-        found = differences(command, "defaults_of=0.7.0", released=RELEASED_0_7)
-        assert found == {"defaults_of": (None, "0.7.0")}, command
+    for command in filter(is_tried, RECENT[release]):
+        found = differences(command, f"defaults_of={release}", released=RECENT[release])
+        assert found == {"defaults_of": (None, release)}, command
 
 
 @pytest.mark.parametrize("resume", ["auto", "redo"])
-@pytest.mark.parametrize("more", [[], ["defaults_of=0.7.0"]])
-def test_a_run_of_0_7_0_resumes_with_or_without_the_option(tmp_path, more, resume):
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("release", RECENT)
+def test_a_later_run_resumes_with_or_without_the_option(tmp_path, release, is_named, resume):
+    more = [f"defaults_of={release}"] if is_named else []
     words = [REWARD, f"run_dir={tmp_path}", f"resume={resume}"]
     origin = compose_stage("ppo", words).origin._replace(chosen=None)
-    take_directory(tmp_path, "new", copy.deepcopy(RELEASED_0_7[f"ppo {REWARD}"]), origin).close()
-    (tmp_path / "manifest.json").write_text('{"started_by": "0.7.0"}')
+    take_directory(tmp_path, "new", copy.deepcopy(RECENT[release][f"ppo {REWARD}"]), origin).close()
+    write_manifest(tmp_path, {"started_by": release})
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     assert accepted_plan(tmp_path, compose_stage("ppo", [*words, *more]).values, resume).step is Step.RESUME
 

@@ -92,6 +92,8 @@ def rlhf(release, stored, forked_rank, capfd, monkeypatch):
 @pytest.fixture
 def sampled_scores(rlhf, release, monkeypatch):
     """Undo the correction of the reward model's input, so that the release's numbers can be compared."""
+    if RELEASES.index(release) >= RELEASES.index("0.8.0"):
+        return
     rank = partial(be_rank_with_sampled_scores, plots=release == RELEASES[0])
     monkeypatch.setattr("tests.support.ranks._be_only_rank", rank)
 
