@@ -28,6 +28,7 @@ from rlhf_cli.data.rows import images_in
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
 from tests.support import ROOT
+from tests.support.configs_guide import write_guide_files
 from tests.support.run_files import write_config
 
 DOCS = ROOT / "docs"
@@ -134,6 +135,7 @@ def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.Monkey
     assert main(["init", str(project)]) == 0
     for name, text in re.findall(r"(?ms)^cat > (\S+) <<'END'\n(.*?)^END$", (ROOT / "README.md").read_text("utf-8")):
         (project / name).write_text(text)
+    write_guide_files(tmp_path)
     # The project's evaluations take their rewards from these runs.
     for experiment in ([], ["+experiment=brief"], ["size=gpus8"]):
         ppo = compose_stage("ppo", [f"conf={project}/conf/chain.yaml", *experiment])
