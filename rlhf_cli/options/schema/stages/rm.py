@@ -79,6 +79,7 @@ class RmConfig(SupervisedConfig):
     rm: ComparisonConfig = section(ComparisonConfig, "reward model loss and evaluation")
 
     HAS_SCORE_HEAD = True
+    TEACHES_TEMPLATE = True
 
     @property
     def disables_dropout(self) -> bool:

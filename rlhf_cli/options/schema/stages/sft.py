@@ -27,6 +27,8 @@ class SftConfig(LanguageModelConfig):
         GenerationConfig, "samples generated at each evaluation", affects_result=False
     )
 
+    TEACHES_TEMPLATE = True
+
     @property
     def packs_rows(self) -> bool:
         return self.data.packing

@@ -50,6 +50,8 @@ class SupervisedConfig(TrainingStageConfig, Options):
 
     # Whether the model maps a sequence to scores, instead of predicting tokens.
     HAS_SCORE_HEAD: ClassVar[bool] = False
+    # Whether the stage can teach a chat template to a model that has none.
+    TEACHES_TEMPLATE: ClassVar[bool] = False
 
     @property
     def start_kinds(self) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ FIRST_TEMPLATE = "chatml"
 
 def with_first_template(config: SupervisedConfig, run: Run | None) -> TemplateOptions:
     """Return `config.data` for a tokenizer without a template. All ranks call it. `run` is None in a dry run."""
-    if config.data.template != "auto" or config.stage not in ("sft", "rm") or not config.release_rules.marks_roles:
+    if config.data.template != "auto" or not (config.TEACHES_TEMPLATE and config.release_rules.marks_roles):
         return config.data
     if run is None:
         is_needed = _needs_template(config, planned_command.get(PlannedCommand()).resumed)
