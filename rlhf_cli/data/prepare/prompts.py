@@ -47,7 +47,7 @@ from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import OVERLONG, Encoder, encode_pieces, make_encoder
 from rlhf_cli.data.rows import RowColumns, RowError, original_row
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import PromptDataConfig, to_dict
+from rlhf_cli.options.schema import PromptDataConfig
 from rlhf_cli.options.schema.data import MAX_PROMPT_LENGTH
 from rlhf_cli.options.schema.options import AUTO, AutoLength, known_length
 
@@ -439,8 +439,7 @@ class PromptReader:
     def _table_entry(self) -> Path:
         identity = self._inputs | {
             "table": [TABLE_VERSION, __version__],
-            # As a string, because the order of data.columns matters. repr() would hide the values of variables.
-            "options": json.dumps(to_dict(self.data) | {"cache_dir": None}, default=repr),
+            "options": repr(vars(self.data) | {"cache_dir": None}),  # the order of data.columns matters
             "auto_length": isinstance(self.data.max_prompt_length, AutoLength),
             "files": [list(map(str, source.files)) for source in self.sources],  # each row names its own
             "tools": self.tools.identity if self.tools else None,
