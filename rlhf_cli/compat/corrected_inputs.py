@@ -1,4 +1,4 @@
-"""Find the reward sources that get other text or tokens than in release 0.7.0."""
+"""Find the reward sources that get other text or tokens than in an earlier release."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.heads.pooled_head import is_pooled
 from rlhf_cli.models.tokenizer import tokenizer_digest
 from rlhf_cli.options.schema import RewardSourceConfig
-from rlhf_cli.reward.model.info import RewardModelInfo, score_token_of
+from rlhf_cli.reward.model.info import RewardModelInfo, expected_marks, score_token_of
+from rlhf_cli.reward.model.inputs import as_conversation
 from rlhf_cli.reward.source import ResponseFormat, ScoredText
+from rlhf_cli.store.artifacts import find
 
 
 def reads_other_tokens(
     config: RewardSourceConfig, info: RewardModelInfo, texts: Iterable[ScoredText], format: ResponseFormat | None
 ) -> bool:
-    """Whether a reward model may score one of these texts differently.
+    """Whether a reward model may score one of these texts differently than in release 0.7.0.
 
     Args:
         format: That of the policy, if it generates the responses in a single turn.
@@ -58,3 +60,12 @@ def has_other_frame(format: ResponseFormat, texts: Iterable[ScoredText]) -> bool
     """Whether responses had the template's text before the end mark, or lost their first space after a prefill."""
     prompts = (text.prompt for text in texts if not isinstance(text.prompt, str))
     return bool(format.trail or format.lead) and any(format.trail or prompt[-1].is_prefill for prompt in prompts)
+
+
+def reads_other_format(config: RewardSourceConfig, info: RewardModelInfo, texts: Iterable[ScoredText]) -> bool:
+    """Whether one of these texts has lost or gained a chat template since release 0.8.0."""
+    if marks := expected_marks(config, info):
+        return any(as_conversation(text, marks) is not text for text in texts)
+    follows_record = config.template == "auto" and config.sees == "dialogue"
+    is_corrected = follows_record and info.found.template != find(info.found.named).template
+    return is_corrected and any(not isinstance(text.prompt, str) for text in texts)

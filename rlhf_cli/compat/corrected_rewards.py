@@ -9,7 +9,7 @@ from typing import Any
 
 from rlhf_cli.common.notices import CORRECTED_REWARD, notify
 from rlhf_cli.compat.corrected_cells import has_corrected_booleans
-from rlhf_cli.compat.corrected_inputs import has_other_frame, reads_other_tokens
+from rlhf_cli.compat.corrected_inputs import has_other_frame, reads_other_format, reads_other_tokens
 from rlhf_cli.compat.foreign_references import has_foreign_references
 from rlhf_cli.compat.quoted_scale import has_doubtful_grades
 from rlhf_cli.compat.release import last_started_before, started_before
@@ -30,7 +30,8 @@ from rlhf_cli.reward.source import ResponseFormat, ScoredText
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.stops import kept_part
 
-STATE_VERSIONS = {"0.7.0": 3, "0.8.0": 4}  # the releases with corrections, and the RL loop state that each stores
+# The releases with corrections, and the RL loop state that each stores.
+STATE_VERSIONS = {"0.7.0": 3, "0.8.0": 4, "0.9.0": 5}
 # These names enter the keys of stored scores; their descriptions do not.
 CORRECTIONS = {
     "score_token": "a reward model from another tool is read as in that tool",
@@ -41,8 +42,9 @@ CORRECTIONS = {
     "other_tasks": "`math` skips the references of other verifiers",
     "quoted_scale": "a scale that a judge mentions is not taken for its grade",
     "booleans": "your code gets a table's booleans in another type",
+    "model_format": "a reward model gets a chat template only if it was trained with it, and then for every prompt",
 }
-OF_MODELS = {"score_token", "closing_tag", "model_text", "frame"}  # these change the scores of reward models
+OF_MODELS = {"score_token", "closing_tag", "model_text", "frame", "model_format"}  # these change reward models' scores
 
 Texts = Callable[[], Iterable[ScoredText]]  # reads the data, so it is called only if needed
 
@@ -95,7 +97,14 @@ def corrections(
         environment = config.environment
         has_code = bool(environment.factory or environment.agent)
         names += corrections_of_0_8(rewards, texts, run_dir, None if environment.is_enabled else format, has_code)
+    if "0.9.0" in releases:
+        names += corrections_of_0_9(rewards, texts)
     return names
+
+
+def corrections_of_0_9(rewards: Rewards, texts: Texts) -> list[str]:
+    is_corrected = any(reads_other_format(config, info, texts()) for config, info in _models(rewards))
+    return ["model_format"] if is_corrected else []
 
 
 def corrections_of_0_8(
@@ -130,6 +139,8 @@ def score_revisions(run_dir: Path, rewards: Rewards, texts: Texts) -> dict[str, 
         revised["model_inputs"] = 3
     if started_before(run_dir, "0.8.0") and (names := corrections_of_0_8(rewards, texts, run_dir)):
         revised["corrections"] = names
+    if started_before(run_dir, "0.9.0") and (names := corrections_of_0_9(rewards, texts)):
+        revised["corrections"] = [*revised.get("corrections", ()), *names]
     return revised
 
 

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from rlhf_cli.common.files import digest_tree, read_yaml, write_json
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.notices import Notice
+from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.distributed import checkpoint, zero_state
 from rlhf_cli.distributed.device import device_or_cpu
 from rlhf_cli.distributed.process import StopListener
@@ -95,6 +96,8 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
             bundle = load_tokenizer_bundle(config, run_dir, run, read_images)
             model = build_model(config, bundle, None, _labels(run_dir, manifest), run, path)
     is_reward_model = not stage.iterates and config.HAS_SCORE_HEAD
+    if is_reward_model and manifest.get("template") == "none":  # its data has decided that
+        bundle = bundle._replace(template=TEMPLATES["none"])
     bundle = bundle._replace(has_images=any(source.get("images") for source in sources))
     writer = ModelWriter(bundle, base if config.lora.enabled else None, is_reward_model=is_reward_model)
     # The mean and std of a reward model's scores are known only for the steps at which it was evaluated.

@@ -20,6 +20,7 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from rlhf_cli.common.files import check_space, digest_tree
 from rlhf_cli.common.notices import notify
+from rlhf_cli.compat.reward_formats import with_trained_format
 from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.errors import ModelError, RunFailed
@@ -200,7 +201,8 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
         )
     digest = digest_tree(Path(base.path)) if base.is_local else None
 
-    manifest = adapter.manifest
+    tokenizer = _load_result_tokenizer(adapter, base, revision, config)
+    manifest = (with_trained_format(adapter, tokenizer) if adapter.kind == "reward" else adapter).manifest
     has_same_digest = bool(digest and manifest.get("base_digest"))  # check_base has compared them
     has_same_name = base_name in (trained_base, adapter.base) and revision == trained_revision
     if not (has_same_digest or has_same_name):
@@ -213,7 +215,7 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
         base=base.path,
         revision=revision,
         base_digest=digest,
-        tokenizer=_load_result_tokenizer(adapter, base, revision, config),
+        tokenizer=tokenizer,
         template=template_source.get("template"),
         template_options=template_source.get("template_options"),
     )

@@ -95,7 +95,7 @@ def test_score_discards_the_parts_of_a_corrected_model(sees, is_corrected, proje
 def as_earlier_checkpoint(run_dir, version=2, release="0.6.0"):
     file = run_dir / "checkpoints/step_00000001/loop_state.json"
     digest = digest_file(file)
-    file.write_text(file.read_text().replace('"version": 4', f'"version": {version}'))
+    file.write_text(file.read_text().replace('"version": 5', f'"version": {version}'))
     digests = file.with_name("digests.json")
     digests.write_text(digests.read_text().replace(digest, digest_file(file)))
     update_manifest(run_dir, started_by=release, status="running")

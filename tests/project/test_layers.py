@@ -46,6 +46,7 @@ COMPAT_IN = {
     "compat.cell_booleans": "common",
     "compat.cell_uses": "common",
     "compat.cell_calls": "reward",
+    "compat.reward_formats": "reward",
     "compat.old_inputs": "store.runs",
     "compat.old_example": "commands",
 }

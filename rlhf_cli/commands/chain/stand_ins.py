@@ -19,6 +19,7 @@ from peft import get_peft_model_state_dict
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.data.trained_format import TRAINED_ON
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.pooled_head import POOLED
@@ -42,6 +43,7 @@ from rlhf_cli.store.artifacts import find, find_adapter
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
 from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.training.run.automatic import start_dry_run
+from rlhf_cli.training.run.data.applied_template import format_of
 from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.training.run.model.build import model_config, model_start
 from rlhf_cli.training.run.model.start import Start, find_start, policy_config
@@ -71,14 +73,20 @@ def _write_supervised(config: SupervisedConfig, folder: Path) -> dict[str, Any]:
     config, _ = start_dry_run(config)
     folder.mkdir(parents=True)
     bundle = load_tokenizer_bundle(config, folder.parent, None)
-    labels = prepare_rows(config.data, bundle, print).labels if config.HAS_SCORE_HEAD else ()
+    labels = ()
+    trained_on = {}
+    if config.HAS_SCORE_HEAD:
+        data = prepare_rows(config.data, bundle, print)
+        bundle = bundle.as_applied(config, data)
+        labels = data.labels
+        trained_on = {TRAINED_ON: format_of(data, bundle.template, bundle.tokenizer)}
     architecture = model_config(config, bundle, labels or None)
     if config.has_pooled_head:
         setattr(architecture, POOLED, True)
     start = Start("") if config.model.init == "scratch" else model_start(config)
     writer = ModelWriter(bundle, start.path if config.lora.enabled else None, is_reward_model=config.HAS_SCORE_HEAD)
     entries = _write_trained(config, writer, architecture, start, folder)
-    return entries | {"reward": _score_statistics(labels) if config.HAS_SCORE_HEAD else None}
+    return entries | {"reward": _score_statistics(labels) | trained_on if config.HAS_SCORE_HEAD else None}
 
 
 @_write_model.register

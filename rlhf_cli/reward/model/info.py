@@ -10,9 +10,11 @@ from typing import Any, NamedTuple
 
 from transformers import PretrainedConfig
 
+from rlhf_cli.compat.reward_formats import with_trained_format
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken
 from rlhf_cli.data.render.templates import Template, resolve_template
+from rlhf_cli.data.trained_format import TRAINED_ON, turn_marks
 from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import is_causal
@@ -74,6 +76,7 @@ def inspect_model(config: RewardSourceConfig, key: str, normalize: bool) -> Rewa
         raise ModelError(f"{key}.trust_remote_code: {found.path} is a {kind}, which needs its own code; set it to true")
     with source_errors(key):
         tokenizer = tokenizer_of(found, config.revision, config.trust_remote_code)
+        found = with_trained_format(found, tokenizer)
         template = resolve_template(config.template, found.manifest, tokenizer)
         labels = labels_of(architecture, found)
     with at_key(f"{key}.label"):
@@ -96,6 +99,8 @@ def _describe_input(
     config: RewardSourceConfig, found: Artifact, architecture: PretrainedConfig, tokenizer: Any, template: Template
 ) -> str:
     sees = f"template {template.name}" if config.sees == "dialogue" else "sees the response alone"
+    if found.info.get(TRAINED_ON) == "text":
+        sees += ", trained on plain text"
     if config.show_reasoning is False:
         sees += ", without reasoning"
     token = find_score_token(found, architecture, tokenizer, config.template)._replace(append_eos=config.append_eos)
@@ -108,6 +113,12 @@ def score_token_of(config: RewardSourceConfig, info: RewardModelInfo) -> ScoreTo
     """The token at which the source reads its model's score."""
     token = find_score_token(info.found, info.architecture, info.tokenizer, config.template)
     return token if token == OWN_TOKEN and config.append_eos else token._replace(append_eos=config.append_eos)
+
+
+def expected_marks(config: RewardSourceConfig, info: RewardModelInfo) -> set[str]:
+    """The `turn_marks` of a source that reads every prompt as a conversation, as in its training; else none."""
+    is_chat_model = info.found.info.get(TRAINED_ON) == "conversations" and config.sees == "dialogue"
+    return turn_marks(info.template, info.tokenizer) if is_chat_model else set()
 
 
 def gets_images(config: RewardSourceConfig) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,6 +12,8 @@ import numpy as np
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import response_start
 from rlhf_cli.data.images import Images
+from rlhf_cli.data.parse.fields import is_hh
+from rlhf_cli.data.parse.transcripts import as_prompt, parse_transcript
 from rlhf_cli.data.render.pieces import TOKEN_BREAK
 from rlhf_cli.data.render.score_token import (
     OWN_TOKEN,
@@ -25,7 +28,9 @@ from rlhf_cli.data.render.tokenize import (
     rendered_text,
     tokenize_rows,
 )
-from rlhf_cli.data.rows import RowError, TextRow, TrainingRow, contents, plain_prompt, written_turns
+from rlhf_cli.data.render.turns import RENDERED
+from rlhf_cli.data.rows import Message, RowError, TextRow, TrainingRow, contents, plain_prompt, written_turns
+from rlhf_cli.data.trained_format import is_rendered
 from rlhf_cli.reward.model.truncation import common_length, kept_positions
 from rlhf_cli.reward.source import ScoredText
 
@@ -40,6 +45,17 @@ class Inputs(NamedTuple):
     truncated: int
     images: Mapping[int, Images] = {}
     response_lengths: Sequence[int] = ()
+
+
+def as_conversation(text: ScoredText, marks: set[str]) -> ScoredText:
+    """Make a plain-text prompt the user's message, unless it is empty or already in a chat format."""
+    prompt = text.prompt
+    if not (marks and isinstance(prompt, str) and prompt.strip()):
+        return text
+    if is_rendered(prompt, marks) or RENDERED.match(prompt):
+        return text
+    messages = as_prompt(parse_transcript(prompt)) if is_hh(prompt) else (Message("user", prompt),)
+    return replace(text, prompt=messages, response=text.response.removeprefix(" "))
 
 
 def decoder_inputs(

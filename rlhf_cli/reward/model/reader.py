@@ -22,12 +22,13 @@ from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.info import (
     RewardModelInfo,
     check_reads_images,
+    expected_marks,
     gets_images,
     image_template,
     score_token_of,
     source_errors,
 )
-from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs, encoder_inputs
+from rlhf_cli.reward.model.inputs import Inputs, as_conversation, decoder_inputs, encoder_inputs
 from rlhf_cli.reward.model.truncation import ImagesTooLong
 from rlhf_cli.reward.source import ScoredText, describe_text
 
@@ -51,6 +52,7 @@ class ModelReader:
         self.name = name
         self.info = info
         self.template = info.template
+        self.marks = expected_marks(config, info)
         self.max_length = min(info.max_length, _max_positions(model))
         self.is_pooled = is_pooled(model.config)
         self.has_images = False
@@ -101,6 +103,7 @@ class ModelReader:
             raise DataError(f"{error}; choose another template with the reward source's `template`") from error
 
     def _as_read(self, text: ScoredText, reserved: Sequence[str]) -> ScoredText:
+        text = as_conversation(text, self.marks)
         if self.config.show_reasoning is False:
             text = text.without_reasoning()
         if self.config.images == "ignore":

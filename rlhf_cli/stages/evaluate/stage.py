@@ -327,7 +327,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     options = to_dict(RewardConfig(reward.sources, reward.normalizes_models, reward.clip)) | {"batch_size": None}
     has_grader = any(source.type not in ("model", "classifier") for source in config.reward.sources)
     grading: list[Any] = [GRADING] if has_grader else []
-    grading.append("inputs 3")  # as of 0.8.0; the manifest cannot tell, since the parts may outlive it
+    grading.append("inputs 4")  # as of 0.9.0; the manifest cannot tell, since the parts may outlive it
     modes = [source.images for source in config.reward.sources]
     if candidates[0].questions.has_images and "ignore" in modes:  # `result_keys` omits every option of this name
         grading.append(modes)

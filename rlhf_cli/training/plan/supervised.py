@@ -84,7 +84,7 @@ def dry_run(
         bundle = load_tokenizer_bundle(config, Path(scratch), None)
         data: Dataset = prepare_rows(config.data, bundle, print_wrapped)
         eval_rows_seen(Path(scratch), data)
-    bundle = for_data(bundle, data, config)
+    bundle = for_data(bundle.as_applied(config, data), data, config)
     print_wrapped(describe_template(bundle, data))
     data = data if add_rows is None else add_rows(data, bundle)
     if describe_data is not None:

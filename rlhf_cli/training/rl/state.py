@@ -15,7 +15,7 @@ class RlState:
 
     Attributes:
         data_digest: Identifies the data that the run started with.
-        version: Of this format; compat/rl_state.py converts earlier ones. 3 differs only in its scores.
+        version: Of this format; compat/rl_state.py converts earlier ones. 3 and 4 differ only in their scores.
         iteration: Finished iterations.
         steps: Optimizer steps so far.
         cursor: Prompts taken so far.
@@ -46,7 +46,7 @@ class RlState:
     """
 
     data_digest: str
-    version: int = 4
+    version: int = 5
     iteration: int = 0
     steps: int = 0
     cursor: int = 0

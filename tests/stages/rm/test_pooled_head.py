@@ -111,9 +111,11 @@ def test_an_adapter_is_merged_and_read_by_rlhf_alone(train, words, policy, pairs
     prompt = tokenizer.encode(LONG_PROMPT)
     ids = [*prompt, *tokenizer.encode(" please", add_special_tokens=False), tokenizer.eos_token_id]
     raw = [ScoredText(LONG_PROMPT, " please")]
-    assert source_scores(merged, raw) == pytest.approx([by_definition(merged, ids, len(prompt))], abs=1e-3)
+    assert source_scores(merged, raw, template="none") == pytest.approx(
+        [by_definition(merged, ids, len(prompt))], abs=1e-3
+    )
     kept = [*prompt[:4], *prompt[-4:], *ids[len(prompt) :]]
-    truncated = source_scores(merged, raw, max_length=len(kept))
+    truncated = source_scores(merged, raw, template="none", max_length=len(kept))
     assert truncated == pytest.approx([by_definition(merged, kept, 8)], abs=1e-3)
 
     with pytest.raises(RuntimeError, match="mismatch"):

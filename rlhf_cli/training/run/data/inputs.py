@@ -57,6 +57,7 @@ from rlhf_cli.options.schema import (
 from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.store.artifacts import find
+from rlhf_cli.training.run.data.applied_template import applied_template
 from rlhf_cli.training.run.data.first_template import with_first_template
 from rlhf_cli.training.run.data.leakage import eval_rows_seen, record_prompts
 from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank
@@ -85,6 +86,10 @@ class TokenizerBundle(NamedTuple):
     def used_processor(self) -> Processor | None:
         """None unless the run's data has images."""
         return self.processor if self.has_images else None
+
+    def as_applied(self, config: SupervisedConfig, data: Dataset) -> TokenizerBundle:
+        """The bundle with the template to record for a model that is trained on this data."""
+        return self._replace(template=applied_template(config, data, self.template, self.tokenizer))
 
 
 def load_tokenizer_bundle(
@@ -207,6 +212,7 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
     run.announce("reading and tokenizing the data")
     bundle = load_tokenizer_bundle(config, run.run_dir, run)
     data = load_rows(config.data, bundle, run, "data")
+    bundle = bundle.as_applied(config, data)
     run.update_manifest(**bundle.template.manifest_entries, data=data.info)
     if isinstance(data, PreparedComparisons):
         held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
@@ -236,6 +242,7 @@ def describe_template(bundle: TokenizerBundle, data: Dataset) -> str:
             line += "; it is saved with the model, but not applied to tokenized rows"
     else:
         has_dialogues = data.templated
+        line += "" if has_dialogues else "; rows without a prompt are read as plain text"
     if template.name == "none" and has_dialogues:
         line += "; Human/Assistant transcripts stay as written, but otherwise" if template.keeps_transcripts else ";"
         line += " prompt and response are joined without a separator (data.template=hh, chatml or alpaca adds one)"

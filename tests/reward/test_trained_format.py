@@ -1,0 +1,99 @@
+"""A reward model is used in the format of its training, also if an earlier release has recorded another."""
+
+import shutil
+from unittest import mock
+
+import pytest
+import torch
+
+from rlhf_cli.compat.corrected_rewards import corrections, score_revisions
+from rlhf_cli.data.rows import Message
+from rlhf_cli.reward import open_reward
+from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.store.manifest import read_manifest
+from tests.support.family_runs import run_words
+from tests.support.handoff_models import Variant, chat_scores, load_classifier, make_tokenizer, write_model
+from tests.support.handoff_runs import ROWS, Project
+from tests.support.stage_cases import write_rows
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+VARIANT = Variant("rlhf", "newline")
+RENDERED = "<|turn|>u{}<eos>\n<|turn|>a{}"
+DATA = {
+    "text": [{"chosen": prompt + good, "rejected": prompt + bad} for prompt, good, bad in ROWS],
+    "labels": [{"text": text, "label": label} for row in ROWS for label, text in enumerate(row[1:])],
+    "rendered": [{"chosen": RENDERED.format(p, good), "rejected": RENDERED.format(p, bad)} for p, good, bad in ROWS],
+    "prompts": [{"prompt": prompt, "chosen": good, "rejected": bad} for prompt, good, bad in ROWS],
+}
+QUESTION = ScoredText((Message("user", "why"),), "so")
+PLAIN = ScoredText("why", "so")
+AS_0_8 = f"{__name__}:run_without_a_format"
+
+
+def run_without_a_format(ranks, **arguments):
+    with (
+        mock.patch("rlhf_cli.store.runs.manifest.__version__", "0.8.0"),
+        mock.patch("rlhf_cli.training.run.data.inputs.TokenizerBundle.as_applied", lambda self, *_: self),
+        mock.patch("rlhf_cli.stages.rm.objective.TRAINED_ON", "unread"),
+    ):
+        run_words(ranks, **arguments)
+
+
+@pytest.fixture
+def project(tmp_path, run_on_ranks):
+    write_model(tmp_path / "base", VARIANT)
+    return Project(tmp_path, run_on_ranks)
+
+
+def train(project, data, *words, is_earlier=False, name="rm"):
+    write_rows(project.folder / "pairs.jsonl", DATA[data])
+    function = {"function": AS_0_8} if is_earlier else {}
+    return project.run("rm", f"model.path={project.folder}/base", *words, name=name, **function)
+
+
+def inputs_of(path, texts, **options):
+    (source,) = open_reward(path, device="cpu", **options).rewards.sources
+    return make_tokenizer(VARIANT).batch_decode(source.reader.inputs(texts).token_ids)
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+@pytest.mark.parametrize("data", DATA)
+def test_every_prompt_gets_the_format_of_training(data, is_earlier, project):
+    run_dir = train(project, data, is_earlier=is_earlier)
+    options = {"type": "classifier", "label": "1"} if data == "labels" else {}
+    is_text = data in ("text", "labels")
+    chat = RENDERED.format("why", "so<eos>")
+    assert inputs_of(run_dir, [QUESTION, PLAIN], **options) == ["whyso<eos>" if is_text else chat] * 2
+    unchanged = [ScoredText(RENDERED.format("why", ""), "so"), ScoredText("", "so")]
+    assert inputs_of(run_dir, unchanged, **options) == [chat, "so<eos>"]
+    assert inputs_of(run_dir, [PLAIN], template="none", **options) == ["whyso<eos>"]
+    rewards = open_reward(run_dir, device="cpu", **options).rewards
+    assert ("template none, trained on plain text" in str(rewards.describe())) is is_text
+    for text in (QUESTION, PLAIN) if is_earlier else ():
+        expected = ["model_format"] * ((text is QUESTION) is is_text)
+        assert corrections(["0.9.0"], None, rewards, None, [text].copy, run_dir) == expected
+        assert score_revisions(run_dir, rewards, [text].copy).get("corrections", []) == expected
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_a_chosen_template_and_that_of_a_continued_head_are_kept(is_earlier, project):
+    chosen = train(project, "text", "data.template=tokenizer", is_earlier=is_earlier)
+    continued = train(project, "text", f"model.path={chosen}", is_earlier=is_earlier, name="continued")
+    for run_dir in (chosen, continued):
+        assert inputs_of(run_dir, [QUESTION, PLAIN]) == [RENDERED.format("why", "so<eos>"), "whyso<eos>"]
+
+
+def test_models_that_are_made_from_an_earlier_one_state_its_format(project):
+    adapter = train(project, "text", "lora=r16", is_earlier=True)
+    with mock.patch("rlhf_cli.training.merge.with_trained_format", lambda found, _: found):
+        earlier = project.convert("merge-lora", "earlier", f"merge.adapter={adapter}")
+    assert read_manifest(earlier)["template"] == "tokenizer"
+    assert inputs_of(earlier, [QUESTION]) == ["whyso<eos>"]
+    merged = project.convert("merge-lora", "merged", f"merge.adapter={adapter}")
+    for run_dir in (merged, train(project, "text", f"model.path={earlier}", name="continued")):
+        copy = shutil.copytree(run_dir / "model", project.folder / "copies" / run_dir.name)
+        model = load_classifier(copy)
+        expected = model(torch.tensor([make_tokenizer(VARIANT).encode("whyso<eos>")])).logits.item()
+        assert chat_scores(model, copy, [("why", "so")]) == pytest.approx([expected])
+        assert inputs_of(copy, [QUESTION]) == ["whyso<eos>"]
