@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from rlhf_cli.options.schema.edits import ABSENT, value_at
 from rlhf_cli.options.schema.options import Unread, collect, item_class, known_keys, to_dict, type_defaults
 
 
@@ -35,13 +36,7 @@ def reset_unread(schema: type, values: dict[str, Any], given: Mapping[str, Any])
 
 
 def contains(values: Any, path: list[str]) -> bool:
-    try:
-        for name in path:
-            is_index = name.isdecimal() and isinstance(values, list)  # entries that are set by index are a mapping
-            values = values[int(name) if is_index else name]
-    except (LookupError, TypeError):
-        return False
-    return True
+    return value_at(values, path) is not ABSENT
 
 
 def with_newer_options(schema: Any, values: Mapping[str, Any]) -> dict[str, Any]:
