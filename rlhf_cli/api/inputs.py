@@ -90,19 +90,20 @@ class Inputs:
 
     def _section(self, original: Any, prefix: str) -> Any:
         section = copy.copy(original)
+        values = vars(section)  # setattr would count as an assignment by the program
         for field in dataclasses.fields(section):
             key = f"{prefix}{field.name}"
             value = getattr(section, field.name)
             if key in DATA_KEYS:
-                setattr(section, field.name, self._data(value, key))
+                values[field.name] = self._data(value, key)
             elif callable(value) and takes_function(field.type):
                 self._add_function(key, value, partial(_set_option, section, field.name))
             elif callable(value) and field.name in ("function", "factory"):
-                self._add_function(key, value, partial(_set_entry, vars(section), field.name))
+                self._add_function(key, value, partial(_set_entry, values, field.name))
             elif dataclasses.is_dataclass(field.type) and dataclasses.is_dataclass(value):
-                setattr(section, field.name, self._section(value, f"{key}."))
+                values[field.name] = self._section(value, f"{key}.")
             elif (item := item_class(field.type)) and hasattr(item, "function") and isinstance(value, list | tuple):
-                setattr(section, field.name, [self._entry(entry, f"{key}[{i}]") for i, entry in enumerate(value)])
+                values[field.name] = [self._entry(entry, f"{key}[{i}]") for i, entry in enumerate(value)]
         if getattr(section, "image_dir", "") is None and is_rows(original.path):
             # Relative image paths would start at the stored file. A file in eval_path must keep its own folder.
             others = getattr(original, "eval_path", None)
