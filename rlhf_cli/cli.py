@@ -209,6 +209,8 @@ def _run_or_preview(stage: str, flags: set[str], overrides: list[str], chain: Se
     if preview is None and "--dry-run" in flags:
         preview = job.dry_run
     if "--multirun" in flags:
+        if chain:  # in the names of its runs, the shared values come first
+            overrides = sorted(overrides, key=lambda word: word.lstrip("+~").startswith("stages."))
         return sweep.preview_sweep(stage, overrides, preview) if preview else sweep.run_sweep(stage, overrides)
     return preview(stage, overrides) if preview else job.run(stage, overrides).exit_code
 

@@ -112,6 +112,7 @@ KINDS = {
     "changed_input": Kind(WARNING, CHECK, "An input differs from that of the repeated run, or of the last start."),
     "untracked_import": Kind(WARNING, CHECK, "Your code imports a module whose edits cannot be noticed."),
     "ignored_option": Kind(WARNING, CHECK, "An option has no effect."),
+    "omitted_option": Kind(WARNING, CHECK, "A stored run keeps a value that the command no longer sets."),
     "suspect_data": Kind(WARNING, CHECK, "Input may not be read or rendered as intended."),
     "reward_length": Kind(WARNING, CHECK, "Prompt and response can exceed what a reward model reads."),
     "reward_input": Kind(WARNING, EVENT, "A reward source may not get the input that it expects."),

@@ -11,7 +11,6 @@ from rlhf_cli.compat.release import last_started_before, started_before
 from rlhf_cli.errors import ModelError
 from rlhf_cli.options.schema.sections import mapping
 from rlhf_cli.options.schema.source_options import IN_STORED_CONFIGS, MODELS
-from rlhf_cli.store.layout import MANIFEST
 
 
 def with_reasoning_shown(run_dir: Path, values: dict[str, Any]) -> dict[str, Any]:
@@ -39,10 +38,10 @@ def warn_of_copied_config(values: dict[str, Any], given: dict[str, Any], repeate
 
     Args:
         given: The values that the user wrote.
-        repeated: The folder of the config.yaml that the command repeats, if any.
+        repeated: The run whose config.yaml the command repeats, if any.
     """
     entries = mapping(given.get("reward")).get("sources")
-    if not isinstance(entries, list) or (repeated is not None and (repeated / MANIFEST).is_file()):
+    if not isinstance(entries, list) or repeated is not None:
         return
     for number, (entry, source) in enumerate(zip(entries, values["reward"]["sources"], strict=False)):
         if mapping(entry).keys() >= IN_STORED_CONFIGS and _hides_reasoning(source):

@@ -6,16 +6,18 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.config.choices import Origin
+from rlhf_cli.config.choices import Origin, fixed_for_rules
+from rlhf_cli.config.layers import USER, Source
+from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import ModelError
 from rlhf_cli.options.automatic.block import Lines, from_json
 from rlhf_cli.options.automatic.composed import Chosen, read_chosen
 from rlhf_cli.options.automatic.facts import IS_GRPO, PARENT
 from rlhf_cli.options.automatic.optimization import PPO_STEPS
 from rlhf_cli.options.automatic.resolver import Resolver
-from rlhf_cli.options.automatic.rewards import KL_COEF
+from rlhf_cli.options.automatic.rewards import KL_COEF, is_grpo_preset
 from rlhf_cli.options.automatic.rule import Phase
-from rlhf_cli.options.automatic.table import composed_options, rules_of
+from rlhf_cli.options.automatic.table import composed_inputs, composed_options
 from rlhf_cli.options.schema import STAGES, to_dict
 from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.options import Unset, collect
@@ -23,68 +25,67 @@ from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 
-def choose(config: Any, fixed: set[str], is_grpo: bool, parent: Lines | None = None) -> tuple[dict[str, Any], Chosen]:
-    """Return the config's plain values with those of the rules, and the record of that choice.
+def choose(origin: Origin, merged: Merged, parent: Path | None) -> tuple[dict[str, Any], Chosen]:
+    """Return the values of the options that are left to the rules, and the record of that choice.
 
     Args:
-        fixed: The options that are not left to the rules, unless their value is `auto`.
+        merged: The layers of `origin`, over those of `parent` if it is a branch.
     """
+    config = merged.checked[0]
+    requested = origin.merged
+    commanded = requested.options_from(Source.SHIPPED, *USER)
+    fixed = commanded | requested.options_from(Source.STORED, Source.REPEATED)
+    is_grpo = any(is_grpo_preset(layer.values, layer.file.is_shipped) for layer in requested.layers if layer.file)
+    if parent:
+        return _choose_for_branch(config, requested.checked[0], fixed, is_grpo, origin, parent)
+    # With conf=RUN/config.yaml, another KL coefficient is on the scale that the run has shown.
+    has_other_coefficient = KL_COEF in commanded and KL_COEF in composed_options(config.stage)
+    if origin.repeated and has_other_coefficient and (earlier := read_chosen(origin.repeated)):
+        return _choose_again(config, earlier, commanded, origin.repeated)
+    return _choose(config, fixed, is_grpo)
+
+
+def _choose(config: Any, fixed: set[str], is_grpo: bool, parent: Lines | None = None) -> tuple[dict[str, Any], Chosen]:
+    """`fixed` has the options that are not left to the rules, unless their value is `auto` or null."""
 
     def is_unset(key: str) -> bool:
-        return isinstance(attrgetter(key)(config), Unset) or key not in fixed
+        return isinstance(attrgetter(key)(config), Unset | None) or key not in fixed
 
     resolver = Resolver(config, is_unset=is_unset)
     chosen = resolver.resolve(Phase.CONFIG, {IS_GRPO: lambda: is_grpo, PARENT: lambda: parent or {}})
     values = to_dict(config)
-    read = {key for rule in rules_of(config.stage, Phase.CONFIG) for key in (*rule.options, *rule.dependencies)}
+    inputs = composed_inputs(config.stage) & STAGES[config.stage].options.keys()
+    unset = {key: option_in(values, key) for key in sorted(inputs) if is_unset(key)}
     replaced = {key: option_in(values, key) for key in chosen}
-    set_options = sorted(key for key in read if not is_unset(key))
-    return with_options(values, chosen), Chosen(resolver.record.lines, replaced, set_options, is_grpo)
+    return unset | chosen, Chosen(resolver.record.lines, replaced, is_grpo)
 
 
-def choose_again(config: Any, earlier: Chosen, fixed: set[str], parent: Path | None) -> tuple[dict[str, Any], Chosen]:
-    """Take back an earlier choice, as far as the user has not set its options since, and choose for the config.
-
-    Args:
-        parent: The run that the config branches from.
-    """
+def _choose_again(config: Any, earlier: Chosen, fixed: set[str], run_dir: Path) -> tuple[dict[str, Any], Chosen]:
+    """Take back the choice of a run, as far as the user has not set its options since, and choose for the config."""
     unchosen = {key: value for key, value in earlier.replaced.items() if key not in fixed}
-    if parent and (earlier.is_grpo or fixed & PPO_STEPS.options.keys()):
+    if earlier.is_grpo or fixed & PPO_STEPS.options.keys():
         # The rule no longer applies, so the schema's defaults would replace the values of the parent or of GRPO.
         unchosen = {key: value for key, value in unchosen.items() if key not in PPO_STEPS.options}
     config = collect(type(config), with_options(to_dict(config), unchosen))[0]
-    lines = stored_lines(parent) if parent else {}
-    return choose(config, fixed | {*earlier.set_options}, earlier.is_grpo, lines)
+    return _choose(config, fixed | fixed_for_rules(run_dir), earlier.is_grpo, stored_lines(run_dir))
 
 
-def choose_for_branch(
+def _choose_for_branch(
     config: Any, requested: Any, fixed: set[str], is_grpo: bool, origin: Origin, parent: Path
 ) -> tuple[dict[str, Any], Chosen]:
     """`config` has the parent's values, and `requested` has the defaults in their place."""
     if earlier := read_chosen(parent):
         earlier = earlier._replace(is_grpo=is_grpo) if "method" in origin.groups else earlier
-        return choose_again(config, earlier, fixed, parent)
+        return _choose_again(config, earlier, fixed, parent)
     # Without a record, the values of a parent count as set if it had a learned reward, or if they are not the default.
     stored = StoredRun.open(parent).config
     sources = collect(type(config), stored)[0].reward.sources if stored["stage"] == config.stage else []
     options = STAGES[config.stage].options
     if any(source.is_model and source.weight for source in sources):
-        return choose(config, set(options), is_grpo)
+        return _choose(config, set(options), is_grpo)
     defaults = {key: 0.0 if key == KL_COEF and is_grpo else attrgetter(key)(requested) for key in options}
     changed = {key for key, default in defaults.items() if attrgetter(key)(config) != default}
-    return choose(config, fixed | changed | {*PPO_STEPS.options}, is_grpo)
-
-
-def choose_for_repeat(config: Any, origin: Origin, fixed: set[str]) -> tuple[dict[str, Any], Chosen] | None:
-    """For conf=RUN/config.yaml with another KL coefficient, which is on the scale that the run has shown.
-
-    Returns:
-        None for any other command. The stored config then sets every option.
-    """
-    earlier = read_chosen(origin.repeated) if origin.repeated else None
-    if earlier is None or KL_COEF not in composed_options(config.stage) or KL_COEF not in fixed:
-        return None
-    return choose_again(config, earlier, fixed, origin.repeated)
+    return _choose(config, fixed | changed | {*PPO_STEPS.options}, is_grpo)
 
 
 def stored_lines(run_dir: Path) -> Lines:

@@ -26,7 +26,7 @@ from rlhf_cli.options.schema.options import AUTO, Unset, known_length
 from rlhf_cli.options.schema.reward import RlRewardConfig
 from rlhf_cli.store import artifacts
 from rlhf_cli.store.artifacts import Artifact
-from rlhf_cli.store.layout import MANIFEST, is_checkpoint
+from rlhf_cli.store.layout import is_checkpoint, is_run
 from rlhf_cli.store.policies import checkpoints_of
 from rlhf_cli.store.runs.checkpoint_models import prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.store.runs.stored_run import StoredRun
@@ -139,7 +139,7 @@ def _check_data(problems: Problems, config: schema.StageConfig, options: dict[st
         for path in paths_of(options.get(key)):
             if is_within(path, problems.pending):
                 continue
-            if config.READS_SAMPLES and (Path(path) / MANIFEST).is_file():
+            if config.READS_SAMPLES and is_run(Path(path)):
                 continue  # it takes samples of runs that have made no rows
             try:
                 open_source(schema.SourceConfig(), path, key=key, split="")

@@ -1,21 +1,27 @@
 """choices.json: the command, the recipe, the groups and the names of the options that a run was started with.
 
-On resume, it tells a shipped file that has changed, which the run ignores, from the choice of another file.
+On resume, it tells a shipped file that has changed, which the run ignores, from the choice of another file, and
+a deleted line from an omitted argument.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import read_yaml, write_json
+from rlhf_cli.config.layers import USER, Source
+from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.recipes import find_recipe, group_config, options
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES, Chosen
-from rlhf_cli.options.schema import STAGES, StageInfo, flatten, known_keys
+from rlhf_cli.options.automatic.table import composed_inputs
+from rlhf_cli.options.schema import STAGES, StageInfo, flatten
+from rlhf_cli.options.schema.edits import option_in, overlap
+from rlhf_cli.options.schema.options import is_unset
 
 CHOICES_VERSION = 1
 # Groups that only decide how the work is laid out on the hardware.
@@ -27,16 +33,19 @@ class Origin(NamedTuple):
     """Where the values of a composed config came from.
 
     command: the stage as typed (`grpo` and `ppo` share a schema); recipe: the shipped recipe, if one was named;
-    groups: the group choices that the user named; given: the nested values from the command line and the user's files;
-    time: that of `${now:...}`, if a value has it; line: the command for a shell, without secrets; repeated: the run
-    whose config.yaml is its conf=; chosen: the automatic values that the config has already; deepspeed_file: the
-    JSON file that takes the place of that group; run_dir_time: the patterns of `${now:...}` in `run_dir`.
+    groups: the group choices that the user named; typed_groups: those of the command line; file_arguments: the keys of
+    the arguments that name the user's files; time: that of `${now:...}`, if a value has it; line: the command for a
+    shell, without secrets; repeated: the run whose config.yaml is its conf=; chosen: the automatic values that the
+    config has already; deepspeed_file: the JSON file that takes the place of that group; run_dir_time: the patterns
+    of `${now:...}` in `run_dir`.
     """
 
     command: str
+    merged: Merged
     recipe: str | None
     groups: dict[str, str]
-    given: dict[str, Any]
+    typed_groups: Collection[str] = ()
+    file_arguments: Collection[str] = ()
     time: datetime | None = None
     line: str = ""
     repeated: Path | None = None
@@ -47,30 +56,71 @@ class Origin(NamedTuple):
 
 def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
     """Remember the recipe and groups of a run, to tell a changed recipe file from the choice of another recipe."""
-    path = run_dir / CHOICES
+    merged = origin.merged
+    given = merged.options_in(Source.REPEATED, *USER)
     if is_new:
         choices = {"command": origin.command, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
-        time = origin.time and origin.time.isoformat()
-        rest = {"given": _given_options(origin), "time": time, "automatic": origin.chosen and origin.chosen.to_json()}
-        write_json(path, {"version": CHOICES_VERSION, **choices, **rest})
+        fixed = (composed_inputs(merged.stage.stage) & merged.stage.options.keys()) - merged.options_in(Source.RULE)
+        automatic = origin.chosen and origin.chosen.to_json() | {"set_options": sorted(fixed)}
+        rest = {"given": sorted(given), "time": origin.time and origin.time.isoformat(), "automatic": automatic}
+        write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest, "files": _from_files(origin)})
     elif recorded := _read_choices(run_dir):
-        given = sorted({*recorded.get("given", []), *_given_options(origin)})
-        groups = recorded["groups"] | origin.groups
-        if origin.deepspeed_file:
-            groups.pop("deepspeed", None)
-        write_json(path, recorded | {"groups": groups, "given": given})
+        replaced = ["deepspeed"] if origin.deepspeed_file else []
+        if "files" not in recorded or _names_same_files(origin, recorded):
+            replaced += recorded.get("files", {}).get("groups", [])
+            recorded["files"] = _from_files(origin)
+        groups = {group: choice for group, choice in recorded["groups"].items() if group not in replaced}
+        given.update(recorded.get("given", []))
+        write_json(run_dir / CHOICES, recorded | {"groups": groups | origin.groups, "given": sorted(given)})
+
+
+def _from_files(origin: Origin) -> dict[str, list[str]]:
+    """Return the arguments that name the user's files, and the keys and groups to which these give a value."""
+    stage = origin.merged.stage
+    merged = Merged(stage, [layer for layer in origin.merged.layers if layer.source in (Source.SHIPPED, *USER)])
+    automatic = [key for key, field in stage.options.items() if is_unset(field, option_in(merged.raw, key))]
+    keys = [key for key, layer in merged.winners.items() if layer.source is Source.FILE and key not in automatic]
+    groups = [group for group in origin.groups if group not in origin.typed_groups]
+    return {"arguments": list(origin.file_arguments), "keys": keys, "groups": groups}
+
+
+def _names_same_files(origin: Origin, recorded: Mapping[str, Any]) -> bool:
+    """Return whether a command has every argument that named a file of the user's, whatever its name is now."""
+    return "files" in recorded and {*recorded["files"]["arguments"]} <= {*origin.file_arguments}
+
+
+def edited_in_files(origin: Origin, run_dir: Path) -> set[str]:
+    """Return the options that had their value from a line that the user's files no longer have."""
+    recorded = _read_choices(run_dir)
+    if not (recorded and _names_same_files(origin, recorded)):
+        return set()
+    stage = origin.merged.stage
+    files = recorded["files"]
+    if "conf" in files["arguments"] and origin.recipe != recorded["recipe"]:
+        return set(stage.options)
+    groups = [group for group in files["groups"] if origin.groups.get(group) != recorded["groups"].get(group)]
+    return _options_of(stage, {*files["keys"]} - {*_from_files(origin)["keys"]}, groups)
+
+
+def omitted_options(origin: Origin, run_dir: Path) -> set[str]:
+    """Return the options that earlier commands have set, by name or with a choice that this command lacks."""
+    recorded = _read_choices(run_dir)
+    if recorded is None:
+        return set()
+    if recorded["recipe"] and not origin.recipe:
+        return set(origin.merged.stage.options)
+    return _options_of(origin.merged.stage, recorded.get("given", []), recorded["groups"].keys() - origin.groups)
+
+
+def fixed_for_rules(run_dir: Path) -> set[str]:
+    """Return the options that were not left to the rules when a run started."""
+    return set(option_in(_read_choices(run_dir), "automatic.set_options") or ())
 
 
 def started_at(run_dir: Path) -> datetime | None:
     """The time that `${now:...}` had when the run was started."""
     time = (_read_choices(run_dir) or {}).get("time")
     return datetime.fromisoformat(time) if time else None
-
-
-def _given_options(origin: Origin) -> list[str]:
-    keys = [f"{key}." for key, _ in flatten(origin.given)]
-    names = (f"{option}." for option in STAGES[origin.command].options)
-    return sorted(name[:-1] for name in names if any(key.startswith(name) or name.startswith(key) for key in keys))
 
 
 def _read_choices(run_dir: Path) -> dict[str, Any] | None:
@@ -85,7 +135,7 @@ def _read_choices(run_dir: Path) -> dict[str, Any] | None:
 
 def newly_chosen(
     origin: Origin, run_dir: Path, stored: Mapping[str, Any], is_complete: bool, is_branch: bool
-) -> list[str]:
+) -> set[str]:
     """Return the options that the user sets by naming a recipe or group that the run was not started with.
 
     Args:
@@ -93,7 +143,6 @@ def newly_chosen(
         is_branch: Nothing compares the result with the run, so no option that the user left out may count as set.
     """
     stage = STAGES[origin.command]
-    known = list(known_keys(stage.config))
     given_before = []
     if recorded := _read_choices(run_dir):
         is_other_recipe = _names_other_recipe(origin, recorded, is_complete, is_branch)
@@ -108,16 +157,13 @@ def newly_chosen(
     if is_other_recipe and is_branch:
         wrong = f"{run_dir} was not started with the recipe {origin.recipe} of `rlhf {origin.command}`"
         raise ConfigError(Problem("conf", f"{wrong}. A branch takes that run's settings; set only those that differ"))
-    if is_other_recipe:
-        return known
-    keys = _keys_of_groups(stage, groups) | set(given_before)
-    return [option for option in known if any(f"{key}.".startswith(f"{option}.") for key in keys)]
+    return set(stage.options) if is_other_recipe else _options_of(stage, given_before, groups)
 
 
 def _names_other_recipe(origin: Origin, recorded: Mapping[str, Any], is_complete: bool, is_branch: bool) -> bool:
     """Return whether a command chooses another recipe or algorithm than the one in choices.json."""
     # `rlhf ppo` and `rlhf grpo` choose an algorithm only in a command that could start a run on its own.
-    stands_alone = bool(origin.recipe) or ("model.path" in _given_options(origin) and not is_branch)
+    stands_alone = bool(origin.recipe) or (origin.merged.source("model.path") >= Source.REPEATED and not is_branch)
     if stands_alone and origin.command != recorded["command"]:
         return True
     if origin.recipe is None and not is_complete:
@@ -131,10 +177,11 @@ def _changed_groups(before: Mapping[str, str], now: Mapping[str, str], is_comple
     return [group for group in compared if before.get(group) != now.get(group)]
 
 
-def _keys_of_groups(stage: StageInfo, groups: list[str]) -> set[str]:
-    """Return the keys that any choice of these groups sets, since a new choice resets the keys of the others."""
+def _options_of(stage: StageInfo, keys: Collection[str], groups: Collection[str]) -> set[str]:
+    """Return the options of these keys, and of any choice of these groups, since a new choice resets the others'."""
     presets = (group_config(group, choice) for group in groups for choice in options(group, stage))
-    return {key for preset in presets for key, _ in flatten(preset)}
+    keys = {*keys, *(key for preset in presets for key, _ in flatten(preset))}
+    return {option for option in stage.options if any(overlap(key, option) for key in keys)}
 
 
 def _evident_changes(stage: StageInfo, origin: Origin, stored: Mapping[str, Any]) -> tuple[bool, list[str]]:
@@ -143,7 +190,7 @@ def _evident_changes(stage: StageInfo, origin: Origin, stored: Mapping[str, Any]
     A few differing values prove nothing, because the files may have changed since the run started.
     """
     stored_values = dict(flatten(stored))
-    given = dict(flatten(origin.given))
+    given = dict(flatten(origin.merged.own_values))
 
     def compare(values: Mapping[str, Any]) -> tuple[set[str], set[str]]:
         """The keys that agree with the stored config, and those that differ."""

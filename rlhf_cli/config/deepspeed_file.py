@@ -5,16 +5,14 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.config.deepspeed_settings import Translation, translate
-from rlhf_cli.config.layers import Layer
-from rlhf_cli.config.merge import is_same, merge
+from rlhf_cli.config.interpolation import resolve
+from rlhf_cli.config.layers import Layer, Source, is_same
 from rlhf_cli.config.search_path import ConfigFile
-from rlhf_cli.config.words import Words
 from rlhf_cli.data.rows import is_too_deep
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import DeepspeedConfig, StageInfo, flatten
@@ -30,60 +28,51 @@ WARMUP_STEPS = "optim.min_warmup_steps"
 
 
 class Expanded(NamedTuple):
-    """The layers and words of a request without the path. `path` is None if no file is in effect."""
+    """The layers of a request without the path. `path` is None if no file is in effect."""
 
     layers: list[Layer]
-    words: Words
     path: Path | None = None
     notes: tuple[str, ...] = ()
     ignored: tuple[str, ...] = ()
 
 
 def expand_file(
-    stage: StageInfo,
-    layers: list[Layer],
-    words: Words,
-    own_groups: Collection[str],
-    hydra: Mapping[str, str],
-    frozen: ConfigFile | None,
+    stage: StageInfo, layers: list[Layer], own_groups: Collection[str], hydra: Mapping[str, str]
 ) -> Expanded:
     """Read the last DeepSpeed file that a request names. Like a choice of the group, it replaces earlier ones.
 
     Args:
         own_groups: The groups whose choice the user named.
         hydra: The values of `${hydra:KEY}`.
-        frozen: The config.yaml of a run that is repeated. Unlike the user's own values, it yields to the file.
 
     Raises:
         ConfigError: The file cannot be read or used.
     """
-    values = [*(mapping(layer.values.get(SECTION)).get("json") for layer in layers), words.written.get(OPTION)]
+    values = [mapping(layer.values.get(SECTION)).get("json") for layer in layers]
     positions = [position for position, value in enumerate(values) if isinstance(value, str) and value != "???"]
     if not positions or OPTION not in stage.options:
-        return Expanded(layers, words)
+        return Expanded(layers)
     position = positions[-1]
     earlier = [_without_section(layer) for layer in layers[: position + 1]]
-    later = [*_own_settings(layers[:position], frozen), *layers[position + 1 :]]
-    if any(_group_of(layer) == SECTION for layer in later):
-        return Expanded([*earlier, *later], words)
-    other_words = replace(words, written=dict(words.written))
-    if position == len(layers):
-        del other_words.written[OPTION]
-    name = _resolved(str(values[position]), stage, [*earlier, *later], other_words, hydra)
+    later = [*_own_settings(layers[:position]), *layers[position + 1 :]]
+    if any(layer.preset_name and layer.group == SECTION for layer in later):
+        return Expanded([*earlier, *later])
+    name = _resolved(str(values[position]), stage, [*earlier, *later], hydra)
     if not isinstance(name, str):  # a reference to a mapping, or one whose failure is reported later
-        return Expanded(layers, words)
+        return Expanded(layers)
 
     # With its folder, a file named deepspeed.json cannot be mistaken for the option in a message.
     file = ConfigFile(Path(name).expanduser().absolute())
     translation = _read(file.path)
-    own = _own_values([*earlier, *later], other_words, own_groups, frozen)
+    own = _own_values([*earlier, *later], own_groups)
     _drop_unused_options(stage, translation, own)
     _note_overridden_settings(translation, own)
-    section = Layer({SECTION: {"name": DeepspeedConfig.FILE, "json": translation.json}}, file)
-    options = Layer(nested(stage.config, translation.options), file)
+    options = {"deepspeed.name": DeepspeedConfig.FILE, OPTION: translation.json}
+    section = Layer.of(options, layers[position].source)._replace(file=file)
+    others = section._replace(values=nested(stage.config, translation.options))
     notes = tuple(_notes(file.path, translation))
     ignored = tuple(_warnings(file.path, translation))
-    return Expanded([*earlier, section, *later, options], other_words, file.path, notes, ignored)
+    return Expanded([*earlier, section, *later, others], file.path, notes, ignored)
 
 
 def changes_since(run_dir: Path, path: Path | None, values: Mapping[str, Any]) -> list[str]:
@@ -99,25 +88,24 @@ def changes_since(run_dir: Path, path: Path | None, values: Mapping[str, Any]) -
 
 def _without_section(layer: Layer) -> Layer:
     values = {name: value for name, value in layer.values.items() if name != SECTION}
-    return layer._replace(values=values) if _group_of(layer) != SECTION else Layer(values, is_preset=True)
+    if layer.preset_name and layer.group == SECTION:
+        return Layer(values, Source.DEFAULT)
+    return layer._replace(values=values)
 
 
-def _own_settings(layers: list[Layer], frozen: ConfigFile | None) -> Iterator[Layer]:
-    """Yield the mappings under `deepspeed.json` in the user's files, other than in a choice of the group."""
+def _own_settings(layers: list[Layer]) -> Iterator[Layer]:
+    """Yield the user's mappings under `deepspeed.json`, other than in a choice of the group."""
     for layer in layers:
         settings = mapping(mapping(layer.values.get(SECTION)).get("json"))
-        if settings and layer.is_own(frozen) and layer.package != SECTION:
+        if settings and (layer.is_own or layer.is_deletion) and layer.package != SECTION:
             yield layer._replace(values={SECTION: {"json": settings}})
 
 
-def _group_of(layer: Layer) -> str:
-    return (layer.preset_name or "").partition("/")[0]
-
-
-def _resolved(text: str, stage: StageInfo, layers: list[Layer], words: Words, hydra: Mapping[str, str]) -> object:
+def _resolved(text: str, stage: StageInfo, layers: list[Layer], hydra: Mapping[str, str]) -> object:
     if "${" not in text:
         return text
-    return merge(stage, [*layers, Layer({"file": text})], words, hydra, datetime.now()).values.get("file")
+    named = Layer({"file": text}, Source.ARGUMENT)
+    return resolve(stage, [*layers, named], hydra, datetime.now()).merged.raw.get("file")
 
 
 def _read(path: Path) -> Translation:
@@ -142,15 +130,10 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return dict(pairs)
 
 
-def _own_values(
-    layers: list[Layer], words: Words, own_groups: Collection[str], frozen: ConfigFile | None
-) -> dict[str, Any]:
+def _own_values(layers: list[Layer], own_groups: Collection[str]) -> dict[str, Any]:
     """Return the values of the command line, of the user's files, and of the presets that the user chose."""
-    values: dict[str, Any] = {}
-    for layer in layers:
-        if _group_of(layer) in own_groups or layer.is_own(frozen):
-            values |= flatten(layer.values)
-    return values | dict(flatten(words.written))
+    own = [layer for layer in layers if layer.is_own or layer.is_deletion or layer.group in own_groups]
+    return {key: "(deleted)" if layer.is_deletion else value for layer in own for key, value in flatten(layer.values)}
 
 
 def _drop_unused_options(stage: StageInfo, translation: Translation, own: Mapping[str, Any]) -> None:

@@ -80,6 +80,13 @@ def defaults_list(
             raise ConfigError(Problem("defaults", f"a file includes itself; check the lists of {names}")) from None
 
 
+def entries_of_choice(stage: StageInfo, search: SearchPath, group: str, option: str) -> list[Entry]:
+    """Return the files of one choice: a preset, and those that its own defaults list includes."""
+    name = f"the choice {group}: {option}"
+    search.files[name] = ConfigFile(Path(name), defaults=[f"{group}/{option}"])
+    return [entry._replace(group=group) for entry in defaults_list(stage, search, name, [], is_frozen=True).entries]
+
+
 def _take_presets(stage: StageInfo, search: SearchPath, primary: ConfigFile) -> dict[str, str]:
     """If a list names only shipped presets, remove and return them: they then take the place of the stage's own.
 

@@ -1,4 +1,4 @@
-"""The values of one config file under the schema's names, and the two sections that only files have.
+"""A layer of a config, and the layers of one file, with the two sections that only files have.
 
 `vars` holds values for `${vars.NAME}`. `stages.NAME` holds the options that apply only to that stage.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum, auto
 from typing import Any, NamedTuple
 
 import yaml
@@ -15,47 +16,89 @@ import yaml
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.defaults_list import Entry
 from rlhf_cli.config.hints.advice import as_text
-from rlhf_cli.config.hints.messages import unknown_option
+from rlhf_cli.config.hints.messages import unknown_choice, unknown_option
 from rlhf_cli.config.owners import option_owners
 from rlhf_cli.config.recipes import default_choices
-from rlhf_cli.config.search_path import ConfigFile
+from rlhf_cli.config.search_path import ConfigFile, SearchPath, is_shipped_group
 from rlhf_cli.config.spelling import Spelling, aliased, canonical, conflicts
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import STAGES, StageInfo, flatten
-from rlhf_cli.options.schema.options import nearest, nested
+from rlhf_cli.options.schema.edits import Whole, from_leaves
+from rlhf_cli.options.schema.options import nearest, nested, united
 
 VARS = "vars"
 BY_STAGE = "stages"
-USER_KWARGS = ("ppo.advantage_kwargs.", "ppo.loss_kwargs.", "dpo.loss_kwargs.", "reward.sources.kwargs.")
+# The starts of the keys that the schema leaves open.
+MAPPINGS = {f"{key}." for stage in STAGES.values() for key, field in stage.options.items() if "dict" in str(field.type)}
+FREE_FORM = (*MAPPINGS, "reward.sources.kwargs.", f"{VARS}.")
 EXPONENT = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")
 
 
+class Source(IntEnum):
+    DEFAULT = auto()
+    SHIPPED = auto()  # a preset or a recipe; a run records it by name, since a release may change its file
+    INHERITED = auto()  # from the parent of a branch
+    RULE = auto()
+    STORED = auto()
+    REPEATED = auto()  # conf=RUN/config.yaml
+    FILE = auto()
+    ARGUMENT = auto()
+    PYTHON = auto()
+
+
+USER = (Source.FILE, Source.ARGUMENT, Source.PYTHON)
+
+
 class Layer(NamedTuple):
-    """Values that override those of earlier layers.
+    """Nested values that override those of earlier layers.
 
     Attributes:
-        file: None for the command line.
         package: The key under which the file's content stands in the config.
         section: The key of the config's section that this layer is a copy of: `stages.NAME`, or "" for the top level.
-        written: The full keys as the file spells them.
-        is_preset: It is the shipped choice of one of the stage's groups.
+        spelled: The values by full key as the user spelled it, for messages.
+        group: The stage's group whose choice it is.
+        choices: The presets that its lines choose, by group.
+        is_for_stage: The user has named it under `stages.NAME`.
+        is_deletion: It is an argument ~KEY.
+        is_skipped: It is an argument for other stages, which only `${...}` reads.
+        is_derived: Its values follow from another setting.
     """
 
     values: dict[str, Any]
+    source: Source
     file: ConfigFile | None = None
     package: str = ""
     section: str = ""
-    written: tuple[str, ...] = ()
-    is_preset: bool = False
+    spelled: Mapping[str, Any] = {}
+    group: str = ""
+    choices: Mapping[str, str] = {}
+    is_for_stage: bool = False
+    is_deletion: bool = False
+    is_skipped: bool = False
+    is_derived: bool = False
+
+    @staticmethod
+    def of(options: Mapping[str, Any], source: Source) -> Layer:
+        """Return a derived layer that replaces whole options, by full key."""
+        whole = {key: Whole(value) if isinstance(value, dict) else value for key, value in options.items()}
+        values = from_leaves({tuple(key.split(".")): value for key, value in whole.items()})
+        return Layer(values, source, is_derived=True)
 
     @property
     def preset_name(self) -> str | None:
         """GROUP/CHOICE of a shipped preset."""
-        return f"{self.file.path.parent.name}/{self.file.path.stem}" if self.file and self.is_preset else None
+        return f"{self.group}/{self.file.path.stem}" if self.group and self.file and self.file.is_shipped else None
 
-    def is_own(self, frozen: ConfigFile | None) -> bool:
-        """Return whether the user wrote the layer's file. `frozen` is the config.yaml of a run that is repeated."""
-        return self.file is not None and not self.file.is_shipped and self.file is not frozen
+    @property
+    def is_default(self) -> bool:
+        """Whether ~KEY returns an option to its value."""
+        return self.source is Source.DEFAULT or self.preset_name is not None
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the user wrote its values."""
+        is_shipped = self.file is not None and self.file.is_shipped
+        return self.source in USER and not (is_shipped or self.is_deletion or self.is_derived)
 
     def place(self, *keys: str) -> str:
         """FILE:LINE of the first of these keys that is in the file, or else of what contains it."""
@@ -77,17 +120,32 @@ def not_a_stage(name: str) -> str:
 
 def listed_stages(layers: Sequence[Layer]) -> list[StageInfo]:
     """Return the stages that have a section under `stages`, in the order of the last file that lists them."""
-    names = dict.fromkeys(name for layer in reversed(layers) for name in layer.values.get(BY_STAGE, ()))
+    of_files = [layer for layer in layers if layer.file]
+    names = dict.fromkeys(name for layer in reversed(of_files) for name in layer.values.get(BY_STAGE, ()))
     return [STAGES[name] for name in names]
 
 
-def file_layers(stage: StageInfo, entry: Entry, problems: list[Problem]) -> list[Layer]:
-    """The file's top level, followed by its section for this stage if it has one. Adds to `problems`."""
-    file, package, group = entry
+def file_layers(stage: StageInfo, entry: Entry, search: SearchPath) -> list[Layer]:
+    """The file's top level, followed by its section for this stage if it has one. Adds to `search.problems`."""
+    file, package, choice_key = entry
+    group, _, target = (choice_key or "").partition("@")
+    is_global_preset = file.is_shipped and is_shipped_group(group) and file.package == "_global_"
+    if is_global_preset and target.startswith(f"{BY_STAGE}."):
+        package = ".".join(target.split(".")[:2])
+    layers = _sections(stage, file, package, search)
+    of_stage = f"{BY_STAGE}.{stage.name}"
+    if group in default_choices(stage) and (not target or package in (of_stage, f"{of_stage}.{group}")):
+        index = -1 if target else 0
+        layers[index] = layers[index]._replace(group=group, source=Source.SHIPPED if file.is_shipped else Source.FILE)
+    return layers
+
+
+def _sections(stage: StageInfo, file: ConfigFile, package: str, search: SearchPath) -> list[Layer]:
+    problems = search.problems
     values = file.values
     for name in reversed(package.split(".") if package else []):
         values = {name: values}
-    top = _normalized(stage, Layer(values, file, package), problems)
+    top = _normalized(stage, Layer(values, Source.FILE, file, package), search)
     sections = top.values.get(BY_STAGE) or {}
     if not isinstance(sections, dict):
         problems.append(Problem(BY_STAGE, f"must map stages to their options (in {top.place(BY_STAGE)})"))
@@ -101,7 +159,7 @@ def file_layers(stage: StageInfo, entry: Entry, problems: list[Problem]) -> list
             wrong = not_a_stage(str(name)) if other is None else "must be a section of options"
             problems.append(Problem(key, f"{wrong} (in {top.place(key)})"))
             continue
-        layer = _normalized(other, Layer(section or {}, file, package, key), problems)
+        layer = _normalized(other, Layer(section or {}, Source.FILE, file, package, key, is_for_stage=True), search)
         by_stage[name] = layer.values
         if other is stage:
             own.append(layer)
@@ -110,7 +168,7 @@ def file_layers(stage: StageInfo, entry: Entry, problems: list[Problem]) -> list
     top.values.pop(BY_STAGE, None)
     if by_stage:
         top.values[BY_STAGE] = by_stage
-    return [top._replace(is_preset=file.is_shipped and group in default_choices(stage)), *own]
+    return [top, *own]
 
 
 def split_unknown(schema: Any, values: Mapping[str, Any], prefix: str = "") -> tuple[dict[str, Any], dict[str, Any]]:
@@ -136,22 +194,29 @@ def unknown_options(spelling: Spelling, unknown: Mapping[str, Any]) -> list[Prob
     """Problems with the keys of a file, or of `section={...}`."""
     given: dict[str, str | None] = {"conf": None}  # the file may have made the settings that a suggestion needs
     given |= {spelling.of(key): as_text(value) for key, value in unknown.items()}
-    stage = spelling.stage.name
-    return [Problem(key, unknown_option(stage, spelling.of(key), given, quote_value=False)) for key in unknown]
+    stage = spelling.stage
+    problems = []
+    for key, value in unknown.items():
+        is_choice = key in default_choices(stage) and isinstance(value, str)
+        wrong = unknown_choice(stage.name, key, str(as_text(value))) if is_choice else None
+        problems.append(Problem(key, wrong or unknown_option(stage.name, spelling.of(key), given, quote_value=False)))
+    return problems
 
 
 def _typos(stage: StageInfo, layer: Layer) -> Iterator[Problem]:
     _, unknown = split_unknown(stage.config, {key: value for key, value in layer.values.items() if key != VARS})
     unknown = {key: value for key, value in unknown.items() if not str(value).startswith("${")}  # may be a section
-    spelling = Spelling(stage, layer.written)
+    spelling = Spelling(stage, tuple(layer.spelled))
     for key, message in spelling.applied(unknown_options(spelling, unknown)):
         advice = with_stage(message, option_owners(stage))
         yield Problem(f"{layer.section}.{key}", f"{advice} (in {layer.place(key)})")
 
 
-def _normalized(stage: StageInfo, layer: Layer, problems: list[Problem]) -> Layer:
-    """Nest dotted keys, and put the section's alias under its name in the schema."""
-    values = layer.values
+def _normalized(stage: StageInfo, layer: Layer, search: SearchPath) -> Layer:
+    """Take out the choices of presets, nest dotted keys, and put the section's alias under its name in the schema."""
+    named = {key: value for key, value in layer.values.items() if isinstance(value, str) and is_shipped_group(key)}
+    choices = {group: choice for group, choice in named.items() if choice in search.get_group_options(group)}
+    values = {key: value for key, value in layer.values.items() if key not in choices}
     if is_json_path(values.get("deepspeed")):
         values = values | {"deepspeed": {"json": values["deepspeed"]}}
     try:
@@ -161,14 +226,14 @@ def _normalized(stage: StageInfo, layer: Layer, problems: list[Problem]) -> Laye
         written = dict(flatten(plain)) | {aliased(stage, key): value for key, value in flatten(under_alias)}
         if conflicting := conflicts(stage, written):
             raise ConfigError(conflicting)
-        united = _united(plain, under_alias)
+        values = united(plain, under_alias)
     except ConfigError as error:
-        problems += [Problem(key, f"{message} (in {layer.place(key)})") for key, message in error.problems]
+        search.problems += [Problem(key, f"{message} (in {layer.place(key)})") for key, message in error.problems]
         return layer._replace(values={})
-    if united.get(VARS, {}) is None:
-        del united[VARS]
+    if values.get(VARS, {}) is None:
+        del values[VARS]
     assert layer.file is not None
-    return layer._replace(values=_with_numbers(united, layer.file), written=tuple(written))
+    return layer._replace(values=_with_numbers(values, layer.file), spelled=written, choices=choices)
 
 
 def _is_alias(stage: StageInfo, key: object) -> bool:
@@ -180,19 +245,7 @@ def _split_keys(values: Mapping[str, Any]) -> dict[str, Any]:
     result: dict[str, Any] = {}
     for key, value in values.items():
         name, _, rest = str(key).partition(".")
-        result = _united(result, {name: {rest: value} if rest else value}, f"{BY_STAGE}.")
-    return result
-
-
-def _united(first: dict[str, Any], second: dict[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Two nested mappings as one. Raises ConfigError where they disagree."""
-    result = first | second
-    for key in first.keys() & second.keys():
-        if isinstance(first[key], dict) and isinstance(second[key], dict):
-            result[key] = _united(first[key], second[key], f"{prefix}{key}.")
-        elif first[key] != second[key]:
-            twice = f"is set twice, to {first[key]!r} and {second[key]!r}; keep one"
-            raise ConfigError(Problem(f"{prefix}{key}", twice))
+        result = united(result, {name: {rest: value} if rest else value}, f"{BY_STAGE}.")
     return result
 
 
@@ -202,8 +255,16 @@ def _with_numbers(value: Any, file: ConfigFile, key: str = "") -> Any:
         return {name: _with_numbers(inner, file, f"{key}{name}.") for name, inner in value.items()}
     if isinstance(value, list):
         return [_with_numbers(inner, file, key) for inner in value]
-    if isinstance(value, str) and key.startswith((f"{VARS}.", *USER_KWARGS)) and EXPONENT.fullmatch(value):
+    if isinstance(value, str) and key.startswith(FREE_FORM) and EXPONENT.fullmatch(value):
         scalars = (node for _, node in file.nodes.values() if isinstance(node, yaml.ScalarNode))
         if any(node.value == value and node.style is None for node in scalars):  # not in quotes
             return float(value)
     return value
+
+
+def is_same(value: object, typed: object) -> bool:
+    """A file's 1e-5 is still text here."""
+    try:
+        return value == typed or (isinstance(value, str) and float(value) == typed)
+    except ValueError:
+        return False

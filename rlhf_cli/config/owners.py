@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.applicable import has_option
@@ -21,14 +21,12 @@ class Skipped(NamedTuple):
     Attributes:
         word: As it was typed.
         owners: The listed stages that have it.
-        values: The options that it sets, by full key.
         choice: The preset that it chooses, if its key is a group.
     """
 
     word: str
     key: str
     owners: Sequence[StageInfo]
-    values: dict[str, Any]
     choice: str | None = None
 
 

@@ -4,32 +4,32 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from omegaconf import OmegaConf
-from omegaconf.errors import OmegaConfBaseException
-
 from rlhf_cli.compat import old_defaults
+from rlhf_cli.compat.kept_checkpoints import with_default_checkpoints
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
-from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, file_layers, listed_stages
-from rlhf_cli.config.merge import Merged, merge, serves_several_stages
+from rlhf_cli.config.interpolation import Resolved, resolve
+from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, Source, is_same, listed_stages
+from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.owners import option_owners, owners_of, with_owners_named
+from rlhf_cli.config.presets import layers_of_files
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
 from rlhf_cli.config.spelling import canonical
-from rlhf_cli.config.stored import mark_given
 from rlhf_cli.config.words import Words, parse_words
 from rlhf_cli.errors import ConfigError, Problem, masked, visible
 from rlhf_cli.options.schema import STAGES, StageInfo
-from rlhf_cli.options.schema.options import nested
-from rlhf_cli.options.schema.sections import mapping
+from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at
+from rlhf_cli.options.schema.options import nearest, nested
 from rlhf_cli.options.schema.upgrade import upgraded
+from rlhf_cli.store.layout import RUN_CONFIG, is_run
 
 CONF = "conf="
 CONFIG_DIR = "--config-dir="
@@ -41,8 +41,7 @@ class Request(NamedTuple):
     Attributes:
         name: Of the file of conf=, for the run directory.
         directories: The search path.
-        layers: Of the files; a later one overrides an earlier one.
-        own_layers: Those that the user wrote, other than a run's config.yaml.
+        layers: Of the files, the shared arguments and the stage's arguments, with `${...}`.
         file_problems: With files that cannot be found or read. Their values are missing from `layers`.
         hydra: The values of `${hydra:KEY}`.
         ignored: Warnings about the settings of a DeepSpeed file that are not applied.
@@ -52,7 +51,6 @@ class Request(NamedTuple):
     words: Words
     directories: list[Path]
     layers: list[Layer]
-    own_layers: list[Layer]
     file_problems: list[Problem]
     hydra: dict[str, str]
     origin: Origin
@@ -121,62 +119,75 @@ def _shell_line(stage: StageInfo, arguments: list[str]) -> str:
     return shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)])
 
 
-def read_request(stage: StageInfo, arguments: list[str]) -> Request:
-    """Raises ConfigError, with all problems so far, if Hydra rejects a defaults list."""
-    request = _read_request(stage, arguments, ())
+def read_request(stage: StageInfo, arguments: list[str], is_old: bool = False, in_chain: bool = False) -> Request:
+    """Raises ConfigError, with all problems so far, if Hydra rejects a defaults list.
+
+    Args:
+        is_old: Use the precedence of compat/old_merge.py, which depends on `in_chain`.
+    """
+    request = _read_request(stage, arguments, (), is_old, in_chain)
     listed = listed_stages(request.layers)  # which the arguments can change, by choosing other files
     owners = (owners_of(word, listed) for word in arguments)
     if stage in listed and any(stages and stage not in stages for stages in owners):
-        return _read_request(stage, arguments, listed)
+        return _read_request(stage, arguments, listed, is_old, in_chain)
     return request
 
 
-def _read_request(stage: StageInfo, arguments: list[str], others: Sequence[StageInfo]) -> Request:
+def _read_request(
+    stage: StageInfo, arguments: list[str], others: Sequence[StageInfo], is_old: bool, in_chain: bool
+) -> Request:
     """Read a command line, and skip the arguments that only `others` have."""
     root, primary, frozen, search, problems = _read_root(stage, arguments)
     words = _read_words(stage, arguments, search, others)
-    try:
-        files = defaults_list(stage, search, root, words.groups, frozen is not None)
-        layers = [layer for entry in files.entries for layer in file_layers(stage, entry, search.problems)]
-    except ConfigError as error:
-        raise ConfigError(words.problems + problems + search.problems + error.problems) from None
-    if files.unknown_groups and not serves_several_stages(layers):
-        problems += files.unknown_groups.values()
-        layers = [layer for layer in layers if layer.file and layer.file.path not in files.unknown_groups]
-    listed = listed_stages(layers)
-    if stage in listed:
-        words.problems = [with_owners_named(problem, arguments, stage, listed) for problem in words.problems]
-
+    if in_chain or not is_old:
+        words.groups.sort(key=lambda word: word in words.stage_groups)
+        words.layers.sort(key=lambda layer: layer.is_for_stage)
+    typed = {word.get_key_element().lstrip("+~") for word in words.groups}
     name = None
     if primary:
         name = primary.path.parent.name if frozen else primary.path.stem
-    hydra = _hydra_values(stage, name, files, words)
     try:
-        expanded = expand_file(stage, layers, words, files.own_choices, hydra, frozen)
+        files = defaults_list(stage, search, root, words.groups, frozen is not None)
+        layers = layers_of_files(stage, search, files, typed, blends=is_old)
+        if stage in (listed := listed_stages(layers)):
+            words.problems = [with_owners_named(problem, arguments, stage, listed) for problem in words.problems]
+        recipe = _recipe(stage, layers)
+        layers = [_with_source(stage, layer, recipe, frozen, files) for layer in layers] + words.layers
+        if not is_old:  # the presets that name the stage also override the shared arguments
+            of_stage = {word.key_or_group for word in words.stage_groups}
+            layers.sort(key=lambda layer: layer.group in of_stage if layer.file else layer.is_for_stage)
+        hydra = _hydra_values(stage, name, files, words)
+        expanded = expand_file(stage, layers, files.own_choices, hydra)
     except ConfigError as error:
         raise ConfigError(words.problems + problems + search.problems + error.problems) from None
-    layers = expanded.layers
-    words = expanded.words
-
-    line = _shell_line(stage, arguments)
-    origin = _with_deepspeed_file(_origin(stage, layers, words, files), expanded.path)._replace(line=line)
-    own_layers = [layer for layer in layers if layer.is_own(frozen)]
-    if frozen:
-        origin = origin._replace(repeated=frozen.path.parent)
-        layers = [_as_stored(stage, layer, files) if layer.file is frozen else layer for layer in layers]
+    if expanded.path:  # which takes the place of the group
+        files.own_choices.pop("deepspeed", None)
+    origin = Origin(
+        command=stage.name,
+        merged=Merged(stage, []),
+        recipe=recipe.path.stem if recipe else None,
+        groups=files.own_choices,
+        typed_groups=typed,
+        file_arguments=_file_arguments(None if frozen else primary, typed, search, files),
+        line=_shell_line(stage, arguments),
+        repeated=frozen.path.parent if frozen else None,
+        deepspeed_file=expanded.path,
+    )
     problems += search.problems
     notes = [f"{path} hides the shipped preset" for path in search.hiding_files()] + list(expanded.notes)
-    return Request(
-        name, words, search.directories, layers, own_layers, problems, hydra, origin, notes, expanded.ignored
-    )
+    return Request(name, words, search.directories, expanded.layers, problems, hydra, origin, notes, expanded.ignored)
 
 
-def _with_deepspeed_file(origin: Origin, path: Path | None) -> Origin:
-    """Put a file in place of the group. It gives the whole section, so a resume restores nothing that it lacks."""
-    if path is None:
-        return origin
-    groups = {group: choice for group, choice in origin.groups.items() if group != "deepspeed"}
-    return origin._replace(groups=groups, given=origin.given | {"deepspeed": None}, deepspeed_file=path)
+def _recipe(stage: StageInfo, layers: list[Layer]) -> ConfigFile | None:
+    shipped = [layer.file for layer in layers if layer.file and layer.file.is_recipe]
+    return next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
+
+
+def _file_arguments(primary: ConfigFile | None, typed: set[str], search: SearchPath, files: DefaultsList) -> list[str]:
+    """Return the keys of the arguments that name a file of the user's."""
+    names = {key: f"{key.partition('@')[0]}/{files.choices.get(key)}" for key in sorted(typed)}
+    groups = [key for key, name in names.items() if search.find(name) and not search.is_shipped(name)]
+    return ["conf", *groups] if primary and not primary.is_shipped else groups
 
 
 def owners_in(stage_name: str, arguments: list[str]) -> dict[str, str]:
@@ -207,7 +218,7 @@ def _check_stage(stage: StageInfo, primary: ConfigFile) -> bool:
     if values.get("stage", stage.stage) != stage.stage:
         wrong = f"{primary.path} is a config of `rlhf {values['stage']}`, not of `rlhf {stage.name}`"
         raise ConfigError(Problem("conf", wrong))
-    is_frozen = primary.path.name == "config.yaml" and "stage" in values and "defaults" not in primary.nodes
+    is_frozen = primary.path.name == RUN_CONFIG and is_run(primary.path.parent)
     if is_frozen:  # the same run again, elsewhere: its place is the one thing that is not repeated
         values.pop("run_dir", None)
         if values.get("resume") != "never":  # redo, keep and edited were meant for one start
@@ -215,60 +226,76 @@ def _check_stage(stage: StageInfo, primary: ConfigFile) -> bool:
     return is_frozen
 
 
-def _as_stored(stage: StageInfo, layer: Layer, files: DefaultsList) -> Layer:
-    """A run's config in today's schema. A newly chosen group replaces its section."""
-    assert layer.file is not None
-    stored = with_reasoning_shown(layer.file.path.parent, upgraded(stage.config, layer.values))
-    return layer._replace(values={name: values for name, values in stored.items() if name not in files.own_choices})
+def _with_source(
+    stage: StageInfo, layer: Layer, recipe: ConfigFile | None, frozen: ConfigFile | None, files: DefaultsList
+) -> Layer:
+    """Mark the recipe, and put a run's config in today's schema. A newly chosen group replaces its section."""
+    if frozen and layer.file is frozen:
+        stored = with_default_checkpoints(frozen.path.parent, layer.values)
+        stored = with_reasoning_shown(frozen.path.parent, upgraded(stage.config, stored))
+        kept = {name: values for name, values in stored.items() if name not in files.own_choices}
+        return layer._replace(values=kept, source=Source.REPEATED)
+    return layer._replace(source=Source.SHIPPED) if layer.file is recipe else layer
 
 
-def _origin(stage: StageInfo, layers: list[Layer], words: Words, files: DefaultsList) -> Origin:
-    """What the user set. Presets and one recipe are recorded by name, since a release may change their files."""
-    shipped = [layer.file for layer in layers if layer.file and layer.file.is_recipe]
-    recipe = next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
-    given = OmegaConf.create()
-    values: Any = {}
-    try:
-        for layer in layers:
-            if layer.file is not recipe and not layer.is_preset:
-                given.merge_with({key: value for key, value in layer.values.items() if key not in (VARS, BY_STAGE)})
-        for key, value in words.written.items():
-            OmegaConf.update(given, canonical(stage, key), value, merge=True, force_add=True)
-        values = OmegaConf.to_container(given, resolve=False)
-    except (OmegaConfBaseException, TypeError, ValueError):
-        pass  # reported, with its place, when the layers are merged
-    values.pop(VARS, None)
-    for key in (canonical(stage, key) for key in words.deleted):
-        mark_given(values, next((option for option in stage.options if key.startswith(f"{option}.")), key))
-    return Origin(stage.name, recipe.path.stem if recipe else None, files.own_choices, values)
+def merge_with_defaults(stage: StageInfo, request: Request, now: datetime) -> tuple[Resolved, list[Problem]]:
+    """Merge a request over the defaults of the release that its `defaults_of` names.
 
-
-def merge_with_defaults(stage: StageInfo, request: Request, now: datetime) -> Merged:
-    """Merge a request over the defaults of the release that its `defaults_of` names."""
-    merged = merge(stage, request.layers, request.words, request.hydra, now)
-    release = str(merged.values.get("defaults_of"))
+    Returns:
+        Its layers, and the problems with arguments that change or delete what is not there.
+    """
+    layers, problems = _with_deletions(stage, request.layers, request.words)
+    resolved = resolve(stage, layers, request.hydra, now)
+    release = str(resolved.merged.raw.get("defaults_of"))
     if release not in old_defaults.BY_RELEASE:
-        return merged
+        return resolved, problems
     for layer in request.layers:  # a recipe of that release may have named an earlier one
         release = _old_values(layer, old_defaults.BY_RELEASE[release]).get("defaults_of", release)
     old = old_defaults.BY_RELEASE[release]
-    merged = merge(stage, list(_with_old_defaults(stage, request.layers, old)), request.words, request.hydra, now)
-    merged.values["defaults_of"] = release
-    sources = mapping(merged.values.get("reward")).get("sources")
-    if isinstance(sources, list):
-        sources[:] = [old.reward_source | entry if isinstance(entry, dict) else entry for entry in sources]
-    return merged
+    layers, problems = _with_deletions(stage, _with_old_defaults(stage, request.layers, old), request.words)
+    resolved = resolve(stage, layers, request.hydra, now)
+    merged = resolved.merged.with_options({"defaults_of": release})
+    sources = option_in(merged.raw, "reward.sources")
+    if old.reward_source and sources and isinstance(sources, list):
+        sources = [old.reward_source | entry if isinstance(entry, dict) else entry for entry in sources]
+        merged = merged.with_options({"reward.sources": sources})
+    return resolved._replace(merged=merged), problems
+
+
+def _with_deletions(stage: StageInfo, layers: Iterable[Layer], words: Words) -> tuple[list[Layer], list[Problem]]:
+    """Give each deleted option the stage's default, and check that deleted keys and changed variables exist."""
+    result: list[Layer] = []
+    problems = []
+    for layer in layers:
+        spelled, expected = next(iter(layer.spelled.items()), ("", ABSENT))
+        key = canonical(stage, spelled)
+        changes_variable = layer.source is Source.ARGUMENT and key.startswith(f"{VARS}.") and key not in words.added
+        if layer.values and (layer.is_deletion or changes_variable):
+            earlier = Merged(stage, result)
+            value = value_at(earlier.raw, key.split("."))
+            if value is ABSENT and layer.is_deletion:
+                problems.append(Problem(spelled, "cannot be deleted, since no file sets it"))
+            elif value is ABSENT:
+                hint = nearest(key, [name for name in earlier.winners if name.startswith(f"{VARS}.")])
+                problems.append(Problem(key, f"is in no config file; {hint}to add it, write +{key}=..."))
+            elif layer.is_deletion and expected is not ABSENT and not is_same(value, expected):
+                problems.append(Problem(spelled, f"is not {expected!r}, so it is not deleted; write ~{spelled}"))
+            if any(f"{option}.".startswith(f"{key}.") for option in stage.options):  # not an entry of a mapping
+                defaults = Merged(stage, [each for each in result if each.is_default])
+                layer = layer._replace(values=Layer.of({key: option_in(defaults.raw, key)}, layer.source).values)
+        result.append(layer)
+    return result, problems
 
 
 def _with_old_defaults(stage: StageInfo, layers: Sequence[Layer], old: old_defaults.OldDefaults) -> Iterator[Layer]:
     """Put each old value directly above the default that replaced it, so that whatever overrides one overrides both."""
     own_names = {stage.stage, old_defaults.EVERY_STAGE}
     options = {key: value for names, key, value in old.options if own_names & {*names.split()} and key in stage.options}
-    yield Layer(nested(stage.config, options), is_preset=True)
+    yield Layer(nested(stage.config, options), Source.DEFAULT)
     for layer in layers:
         yield layer
         if values := _old_values(layer, old):
-            yield Layer(nested(stage.config, values), is_preset=True)
+            yield Layer(nested(stage.config, values), Source.DEFAULT)
 
 
 def _old_values(layer: Layer, old: old_defaults.OldDefaults) -> dict[str, Any]:
@@ -276,5 +303,5 @@ def _old_values(layer: Layer, old: old_defaults.OldDefaults) -> dict[str, Any]:
     if layer.file is None or not layer.file.is_shipped or layer.values.keys() == {BY_STAGE}:
         return {}
     name = f"{layer.file.path.parent.name}/{layer.file.path.stem}"
-    is_applied = layer.is_preset or layer.file.is_recipe
+    is_applied = layer.preset_name or layer.file.is_recipe
     return {key: value for names, key, value in old.files if is_applied and name in names.split()}

@@ -5,22 +5,23 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.config.stored import mark_given
+from rlhf_cli.config.layers import USER, Source
+from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import STAGES, to_dict
 from rlhf_cli.options.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.options.schema.options import AUTO, collect, known_length
-from rlhf_cli.options.schema.upgrade import contains
 from rlhf_cli.store.manifest import with_derived_values
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 
-def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> tuple[dict[str, Any], list[Problem]]:
-    """Replace `reward.run` by that run's options, and mark them as given. Raises ConfigError.
+def with_reward_of_run(merged: Merged) -> tuple[Merged, list[Problem]]:
+    """Replace `reward.run` by that run's options. Raises ConfigError.
 
     Returns:
-        The config, and a problem for each of the reward's files that differs from what the run has read.
+        The layers, and a problem for each of the reward's files that differs from what the run has read.
     """
+    values = merged.values
     run = StoredRun.open(Path(values["reward"]["run"]).expanduser()).intact()
     stored = with_derived_values(run.located_config(), run.manifest) if run.has_config else {}
     config: Any = collect(STAGES[stored["stage"]].config, stored)[0] if stored else None
@@ -36,22 +37,18 @@ def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> tuple[d
     unset = to_dict(EvaluationRewardConfig())
     if taken := [name for name in reward if values["reward"][name] != unset[name]]:
         raise ConfigError([Problem(f"reward.{name}", "is set by reward.run; remove one of the two") for name in taken])
-    for name in reward:
-        mark_given(given, f"reward.{name}")
-    generation = dict(values["generation"])
+    options = {f"reward.{name}": value for name, value in reward.items()} | {"reward.run": None}
+    given = merged.options_in(Source.REPEATED, *USER)
     key = "generation.max_new_tokens"  # the penalties depend on it, and so does a verifier's accuracy
-    if not contains(given, key.split(".")):
+    if key not in given:
         limit = stored["generation"]["max_new_tokens"]
         lengths = run.manifest.get("lengths") or {}
-        generation["max_new_tokens"] = known_length(limit, lengths.get(key, limit))
-        mark_given(given, key)
+        options[key] = known_length(limit, lengths.get(key, limit))
     sections = ["reward."]
-    if config.environment.is_enabled and not contains(given, ["environment"]):  # it may have a reward of its own
-        values = values | {"environment": stored["environment"]}
-        mark_given(given, "environment")
+    if config.environment.is_enabled and not any(key.startswith("environment.") for key in given):
+        options["environment"] = stored["environment"]  # it may have a reward of its own
         sections.append("environment.")
-    values = values | {"reward": values["reward"] | reward | {"run": None}, "generation": generation}
-    return values, _changed_inputs(run, stored, tuple(sections))
+    return merged.with_options(options, merged.source("reward.run")), _changed_inputs(run, stored, tuple(sections))
 
 
 def _changed_inputs(run: StoredRun, located: dict[str, Any], options: tuple[str, ...]) -> list[Problem]:

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 import yaml
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.provenance import Source
+from rlhf_cli.config.layers import Source
+from rlhf_cli.config.merge import OF_RUNS, Merged
 from rlhf_cli.config.request import read_request
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import EXIT_DONE, ConfigError, visible
 from rlhf_cli.options.schema import STAGES, flatten, public
-from rlhf_cli.options.schema.effects import is_among
 
 
 def show_config(stage: str, words: list[str], chain: Sequence[str] = ()) -> int:
@@ -32,25 +32,28 @@ def show_sources(stage: str, words: list[str], chain: Sequence[str] = ()) -> int
     composed = compose_stage(stage, words, chain=chain)
     if composed.problems:
         raise ConfigError(composed.problems)
-    assert composed.sources is not None
     request = read_request(STAGES[stage], words)
     files = [(layer.file.path, layer.package) for layer in request.layers if layer.file and not layer.section]
     lines = ["search path:", *(f"  {directory}" for directory in request.directories)]
     lines.append("files, each overriding those above it:")
     lines += [f"  {path} (as {package})" if package else f"  {path}" for path, package in files]
     lines.append("values:")
-    stored = composed.provenance.options_from(Source.STORED)
+    merged = Merged(STAGES[stage], [layer for layer in composed.origin.merged.layers if layer.source != Source.RULE])
     shown = dict(flatten(public(composed.values)))
     chosen = composed.origin.chosen.lines.values() if composed.origin.chosen else ()
     reasons = {key: line.reason for line in chosen for key, value in line.values.items() if shown[key] == value}
     for key in shown:
-        layer = composed.sources.layer(key)
-        source = composed.sources.place(key) or ("command line" if layer and not layer.is_preset else "default")
-        if key in reasons:
-            source = f"automatic: {reasons[key]}"
-        elif is_among(key, stored) and source != "command line":
-            source = "the stored run"
+        source = f"automatic: {reasons[key]}" if key in reasons else _source(merged, key)
         setting = f"{aliased(STAGES[stage], key)}: {json.dumps(shown[key], ensure_ascii=False)}"
         lines.append(f"  {setting:<56}  # {source}")
     print(visible("\n".join(lines)))
     return EXIT_DONE
+
+
+def _source(merged: Merged, key: str) -> str:
+    layer = merged.layer(key)
+    if layer is None or (layer.source is Source.DEFAULT and not layer.file):
+        return "default"
+    if layer.source in (*OF_RUNS, Source.REPEATED):
+        return "the stored run"
+    return merged.place(key) or ("follows from your settings" if layer.is_derived else "command line")

@@ -1,4 +1,4 @@
-"""The settings that a run started with, and how they fill in whatever a later command leaves unset.
+"""The layer of a stored run, which fills in whatever a later command leaves unset.
 
 Defaults, groups and shipped recipes change between releases, so a resumed run takes its values from its config.yaml.
 Only what the user sets is compared with them (`store/runs/differences.py`).
@@ -6,7 +6,6 @@ Only what the user sets is compared with them (`store/runs/differences.py`).
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import json
 from collections.abc import Callable, Mapping
@@ -14,13 +13,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.compat.old_defaults import BY_RELEASE
-from rlhf_cli.config.choices import Origin, newly_chosen
+from rlhf_cli.compat.old_choices import possibly_chosen
+from rlhf_cli.compat.old_merge import with_old_entries
+from rlhf_cli.config.choices import Origin, edited_in_files, newly_chosen, omitted_options
+from rlhf_cli.config.layers import Layer, Source
+from rlhf_cli.config.merge import Merged
+from rlhf_cli.config.search_path import ConfigFile
 from rlhf_cli.errors import ModelError
-from rlhf_cli.options.schema import STAGES, LaunchConfig, flatten, public, to_dict
-from rlhf_cli.options.schema.effects import CALL_OPTIONS
-from rlhf_cli.options.schema.options import is_unset, item_class
-from rlhf_cli.options.schema.upgrade import contains, is_list_of_sections, reset_unread
+from rlhf_cli.options.automatic.composed import read_chosen
+from rlhf_cli.options.automatic.table import composed_inputs
+from rlhf_cli.options.schema import LaunchConfig, flatten, public
+from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.options.schema.effects import neutral_options
+from rlhf_cli.options.schema.options import is_unset
+from rlhf_cli.options.schema.upgrade import reset_unread
+from rlhf_cli.store.layout import RUN_CONFIG
 from rlhf_cli.store.manifest import has_result
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import other_lengths
@@ -33,51 +40,71 @@ PER_START = (
     "resume",
     *(f"launch.{field.name}" for field in dataclasses.fields(LaunchConfig) if field.name != "timeout"),
 )
-PLANNED = ("micro_batch_size", "batch_size", "tensor_parallel")  # the memory plan chooses them at every start
+PLANNED = (".micro_batch_size", ".batch_size", ".tensor_parallel")  # the memory plan chooses them at every start
 MAX_LISTED = 8
 
 
-def restore(
-    values: dict[str, Any], origin: Origin, run_dir: Path, spelled: Callable[[str], str], is_branch: bool = False
-) -> tuple[dict[str, Any], list[str]]:
-    """Replace every value that the user did not set by the one stored in `run_dir`.
+def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, list[str]]:
+    """Put the values of a run that has made progress below the layers of a command.
 
     Args:
-        values: The config as composed from today's defaults.
-        origin: What the user set.
-        run_dir: A run that has made progress.
-        spelled: The name of an option in the note.
-        is_branch: The config is that of a new run that continues `run_dir`.
+        source: STORED if the command resumes the run, and INHERITED if it branches from it.
 
     Returns:
-        The config to run with, and a note for the user if it differs from `values`, or a branch from its parent.
+        The layers, and a note for the user if the run changes the command's values, or a branch those of its parent.
     """
+    fresh = origin.merged
+    stage = fresh.stage
     run = StoredRun.open(run_dir)
     stored = run.config
-    if stored["stage"] != values["stage"]:
-        return values, []  # rejected when the run directory is opened
+    if stored["stage"] != stage.stage:
+        return fresh, []  # rejected when the run directory is opened
     with suppress(ModelError):  # a corrupt manifest
-        stored = run.located_config(values)
-    stage = STAGES[origin.command]
-    given = copy.deepcopy(origin.given)
-    is_complete = values["resume"] == "redo" and not is_branch
-    for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete, is_branch)):
-        mark_given(given, key)
-    restored = reset_unread(
-        stage.config, _overlay(stage.config, values, stored, given, is_complete or is_branch), origin.given
-    )
-    if is_complete and "reward" in stored:
-        _keep_old_source_defaults(restored, stored, origin.given)
+        stored = run.located_config(fresh.values)
+    is_branch = source is Source.INHERITED
+    is_complete = fresh.values["resume"] == "redo" and not is_branch
+    dropped = {*PER_START} if is_branch else _dropped(origin, run_dir, stored, is_complete)
+    usable = {key: value for key, value in fresh.differences(stored).items() if key not in dropped}
+    chosen = newly_chosen(origin, run_dir, stored, is_complete, is_branch)
+    layer = Layer.of({key: value for key, value in usable.items() if key not in chosen}, source)
+    merged = Merged(stage, [layer._replace(file=ConfigFile(run_dir / RUN_CONFIG)), *fresh.layers])
+    if not (is_complete or is_branch):  # `auto` stands for the choice that the run has made
+        automatic = [key for key in usable if is_unset(stage.options[key], option_in(merged.values, key))]
+        merged = merged.with_options({key: usable[key] for key in automatic if not key.endswith(PLANNED)}, source)
+    values = with_old_entries(merged.values, fresh.own_values, run_dir, stored, is_branch)
+    values = reset_unread(stage.config, values, fresh.own_values)
+    notes = _kept_settings(run_dir, values, fresh, stored if is_branch else None)
+    if is_complete:
+        notes += _keep_extension(run, values, fresh.spelling.shown)
+    return merged.with_options(merged.differences(values), source), notes
 
-    other = dict(flatten(stored if is_branch else values))
-    differing = {key: value for key, value in flatten(restored) if other.get(key) != value and key not in PER_START}
-    kept = [_describe(spelled(key), value) for key, value in differing.items()]
-    notes = _keep_extension(run, restored, spelled) if is_complete else []
-    if not kept:
-        return restored, notes
-    more = f" and {len(kept) - MAX_LISTED} more in config.yaml" if len(kept) > MAX_LISTED else ""
-    head = "the branch keeps its algorithm and settings, except" if is_branch else "keeps its stored settings"
-    return restored, [f"{run_dir}: {head}: {', '.join(kept[:MAX_LISTED])}{more}", *notes]
+
+def omitted_arguments(origin: Origin, resumed: Merged, run_dir: Path) -> str | None:
+    """Return a warning if a command that could start a run has lost an argument that affects the stored result."""
+    config, _, unmet = origin.merged.checked
+    omitted = omitted_options(origin, run_dir) - {*neutral_options(config)}
+    kept = {key: value for key, value in origin.merged.differences(resumed.values).items() if key in omitted}
+    if unmet or config.resume == "redo" or not kept:
+        return None
+    advice = "add resume=redo to run the command as it is now"
+    return f"{run_dir} keeps {_listed(kept, resumed)}, which this command no longer sets; {advice}"
+
+
+def _dropped(origin: Origin, run_dir: Path, stored: dict[str, Any], is_complete: bool) -> set[str]:
+    """Return the options that have the command's value even if it leaves them to a default or a rule."""
+    dropped = {*PER_START, *edited_in_files(origin, run_dir)}
+    if is_complete or dropped & composed_inputs(stored["stage"]):
+        earlier = read_chosen(run_dir)
+        now = origin.chosen.replaced if origin.chosen else {}
+        dropped.update([*now, *earlier.replaced] if earlier else possibly_chosen(stored))
+    return dropped
+
+
+def _kept_settings(run_dir: Path, values: dict[str, Any], fresh: Merged, parent: dict[str, Any] | None) -> list[str]:
+    other = dict(flatten(parent or fresh.values))
+    differing = {key: value for key, value in flatten(values) if other.get(key) != value and key not in PER_START}
+    head = "the branch keeps its algorithm and settings, except" if parent else "keeps its stored settings"
+    return [f"{run_dir}: {head}: {_listed(differing, fresh)}"] if differing else []
 
 
 def _keep_extension(run: StoredRun, values: dict[str, Any], spelled: Callable[[str], str]) -> list[str]:
@@ -102,89 +129,13 @@ def _keep_extension(run: StoredRun, values: dict[str, Any], spelled: Callable[[s
     return notes
 
 
-def _keep_old_source_defaults(values: dict[str, Any], stored: dict[str, Any], given: Any) -> None:
-    """For resume=redo, which takes the whole list of sources from the command: a new default is no change."""
-    for index, (source, old) in enumerate(zip(values["reward"]["sources"], stored["reward"]["sources"], strict=False)):
-        for name, default in BY_RELEASE["0.5.0"].reward_source.items():
-            is_omitted = not contains(given, ["reward", "sources", str(index), name])
-            if is_omitted and old[name] == default and stored["defaults_of"] == "0.5.0":
-                source[name] = default
+def _listed(options: Mapping[str, Any], merged: Merged) -> str:
+    settings = [_describe(merged.spelling.shown(key), value) for key, value in options.items()]
+    more = f" and {len(settings) - MAX_LISTED} more in config.yaml" if len(settings) > MAX_LISTED else ""
+    return ", ".join(settings[:MAX_LISTED]) + more
 
 
 def _describe(key: str, value: Any) -> str:
     if isinstance(value, list) and any(isinstance(entry, Mapping) for entry in value):
         return key
     return f"{key}={json.dumps(public(value), ensure_ascii=False)}"
-
-
-def mark_given(given: dict[str, Any], key: str) -> None:
-    """Note that the user has set all of an option or a section."""
-    *sections, name = key.split(".")
-    for section in sections:
-        given = given.setdefault(section, {})
-        if not isinstance(given, dict):  # the whole section is given already
-            return
-    given[name] = None
-
-
-def _overlay(
-    schema: Any, today: Mapping[str, Any], stored: Any, given: Any, is_complete: bool = False
-) -> dict[str, Any]:
-    """One section: today's values where they are given, and the stored ones elsewhere.
-
-    Args:
-        is_complete: A given `auto` replaces a stored number, rather than standing for it.
-    """
-    if not (isinstance(given, Mapping) and isinstance(stored, Mapping)):
-        return dict(today)
-    result: dict[str, Any] = {}
-    for field in dataclasses.fields(schema):
-        name = field.name
-        if dataclasses.is_dataclass(field.type):
-            result[name] = _overlay(field.type, today[name], stored[name], given.get(name, {}), is_complete)
-        elif name not in given:
-            result[name] = stored[name]
-        elif is_unset(field, today[name]) and name not in PLANNED and not is_complete:
-            result[name] = stored[name]  # the run has made this choice already
-        elif item := item_class(field.type):
-            result[name] = _overlay_entries(item, today[name], stored[name], given[name])
-        else:
-            result[name] = _overlay_mapping(today[name], stored[name], given[name])
-    return result
-
-
-def _overlay_entries(schema: type, today: list[Any], stored: Any, given: Any) -> list[Any]:
-    """A list of sections, such as reward.sources. An entry that contradicts the stored one in its place is new."""
-    if not (is_list_of_sections(given) and is_list_of_sections(stored) and len(given) == len(today)):
-        return today
-    result = list(today)
-    for index, (entry, stored_entry, given_entry) in enumerate(zip(today, stored, given, strict=False)):
-        if all(entry.get(name) == stored_entry.get(name) for name in given_entry if name not in CALL_OPTIONS):
-            result[index] = _overlay(schema, entry, stored_entry, given_entry)
-    return result
-
-
-def _overlay_mapping(today: Any, stored: Any, given: Any) -> Any:
-    """One option. Free-form mappings, such as deepspeed.json, can be set key by key."""
-    if not (given and all(isinstance(value, Mapping) for value in (today, stored, given))):
-        return today
-    changed = {key: _overlay_mapping(today[key], stored.get(key), given[key]) for key in given if key in today}
-    return {**stored, **changed}
-
-
-def assigned(schema: Any, values: Mapping[str, Any], initial: Mapping[str, Any], given: Any) -> Any:
-    """Add to `given` the options of a config that a Python program has changed from their `initial` values."""
-    if not isinstance(given, Mapping):
-        return given
-    result = dict(given)
-    for field in dataclasses.fields(schema):
-        name = field.name
-        if values[name] == initial[name]:
-            continue
-        if dataclasses.is_dataclass(field.type):
-            result[name] = assigned(field.type, values[name], initial[name], given.get(name, {}))
-        elif item := item_class(field.type):
-            result[name] = [assigned(item, entry, to_dict(item()), {}) for entry in values[name]]
-        else:
-            result[name] = None
-    return result

@@ -17,7 +17,7 @@ from hydra.errors import HydraException
 from rlhf_cli.common.files import MAX_YAML_LEVELS
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
-from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, is_json_path, not_a_stage
+from rlhf_cli.config.layers import BY_STAGE, FREE_FORM, VARS, Layer, Source, is_json_path, not_a_stage
 from rlhf_cli.config.owners import Skipped, key_of, option_owners, owners_of, shared_input
 from rlhf_cli.config.recipes import default_choices, group_config, options
 from rlhf_cli.config.search_path import SearchPath
@@ -25,19 +25,11 @@ from rlhf_cli.config.spelling import canonical, conflicts
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import STAGES, StageInfo, flatten
 from rlhf_cli.options.schema.bare_paths import with_quoted_paths
+from rlhf_cli.options.schema.edits import ABSENT, from_leaves
 from rlhf_cli.options.schema.options import item_class, known_keys, nearest
 
-FREE_FORM = (
-    "deepspeed.json.",
-    "data.columns.",
-    "data.chat_template_kwargs.",
-    "model.processor_kwargs.",
-    f"{VARS}.",
-    *USER_KWARGS,
-)
 INPUTS = {"model.path", "data.path", "data.eval_path"}
 NODE_OPTIONS = ("launch.nodes", "launch.node_rank")
-ANY_VALUE = object()
 ENTRY = re.compile(r"([\w.]+?)\.-?\d+(?:\.(.+))?")  # a list, an index, and a key within that entry
 
 
@@ -46,19 +38,17 @@ class Words:
     """What a command line asks for, other than conf= and flags.
 
     Attributes:
-        written: The options that it sets, by full key as written.
-        added: Those among them that have a leading +.
-        deleted: The keys of ~KEY and ~KEY=VALUE as written, with VALUE or ANY_VALUE.
+        layers: One for each option, in the order of the arguments. That of ~KEY=VALUE spells VALUE, or else ABSENT.
+        added: The keys that have a leading +.
         groups: Its words about config groups, for Hydra.
-        by_stage: The values of stages.NAME.KEY=VALUE. Those of the running stage are also in `written`.
+        stage_groups: Those among them that name the stage.
         skipped: Those that only other stages of the config have.
     """
 
-    written: dict[str, Any] = field(default_factory=dict)
+    layers: list[Layer] = field(default_factory=list)
     added: set[str] = field(default_factory=set)
-    deleted: dict[str, Any] = field(default_factory=dict)
     groups: list[Override] = field(default_factory=list)
-    by_stage: dict[str, Any] = field(default_factory=dict)
+    stage_groups: list[Override] = field(default_factory=list)
     skipped: list[Skipped] = field(default_factory=list)
     problems: list[Problem] = field(default_factory=list)
 
@@ -92,7 +82,9 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
             problem = _read(stage, word, search, given, parsed)
         if problem:
             parsed.problems.append(problem)
-    parsed.problems += conflicts(stage, parsed.written)
+    for is_for_stage in (False, True):
+        layers = [layer for layer in parsed.layers if layer.is_for_stage == is_for_stage and not layer.is_deletion]
+        parsed.problems += conflicts(stage, {key: value for layer in layers for key, value in layer.spelled.items()})
     return parsed
 
 
@@ -109,15 +101,16 @@ def _skip(word: str, owners: Sequence[StageInfo], search: SearchPath, parsed: Wo
     if problem := _read(owners[0], word, search, {key: word.partition("=")[2]}, alone):
         return problem
     choice = next((str(group.value()) for group in alone.groups if not group.is_delete()), None)
-    values = alone.written | dict.fromkeys(alone.deleted, "???")
     if choice and choice in options(key, owners[0]):
-        values = dict(flatten(group_config(key, choice)))
+        alone.layers.append(Layer(group_config(key, choice), Source.ARGUMENT))
+    values = {name: value for layer in alone.layers for name, value in flatten(layer.values)}
     if len(owners) > 1 and (INPUTS & values.keys() or (choice and key == "model")):
         return shared_input(word, key, owners)
     if any(values.get(name, "auto") != "auto" for name in NODE_OPTIONS):
         advice = "set the variables PET_NNODES and NODE_RANK on each node instead, which every stage reads"
         return Problem(key, f"cannot tell a stage without `launch` which node runs it; {advice}")
-    parsed.skipped.append(Skipped(word, key, owners, values, choice))
+    parsed.skipped.append(Skipped(word, key, owners, choice))
+    parsed.layers += [Layer(layer.values, Source.ARGUMENT, is_skipped=True) for layer in alone.layers]
     return None
 
 
@@ -132,12 +125,12 @@ def _read(
     if not key or not (argument.has_value or argument.is_deletion):
         return _not_an_assignment(stage, word)
     if key.startswith(f"{BY_STAGE}."):
-        return _read_for_stage(stage, prefix, rest, search, given, parsed)
+        return _read_for_stage(stage, prefix, rest, search, parsed)
     if key == "sweep.parallel":
         return Problem(key, "is only used in a sweep; add -m, or remove it")
-    if list_of(stage, dotted := re.sub(r"\[(-?\d+)\]", r".\1", key)):
+    if list_of(stage, dotted := re.sub(r"\[(-?\d+)\]", r".\1", key)) or key.startswith(FREE_FORM):
         key = dotted
-        if argument.is_deletion and key.rpartition(".")[2].lstrip("-").isdecimal():
+        if argument.is_deletion and list_of(stage, key) and key.rpartition(".")[2].lstrip("-").isdecimal():
             return Problem(key, "an entry cannot be deleted, as in Hydra; give the list without it")
     key = _with_deepspeed_file(stage, key, text, parsed)
     return _read_override(stage, argument._replace(key=key), search, given, parsed)
@@ -158,16 +151,15 @@ def _read_override(
     if target == "group":
         return _read_choice(stage, prefix, key, override, text, search, parsed)
     if argument.is_deletion:
-        _add_deletion(stage, key, override.value() if has_value else ANY_VALUE, parsed)
+        expected = override.value() if has_value else ABSENT
+        parsed.layers.append(_layer(stage, key, ABSENT)._replace(spelled={key: expected}, is_deletion=True))
         return None
 
     value = override.value()
-    if not isinstance(value, dict):
-        _drop_entry_edits(stage, key, parsed)
-    elif hint.startswith("list["):
+    if isinstance(value, dict) and hint.startswith("list["):
         return Problem(key, f"got one mapping; allowed: a list of them, in brackets: {key}=[{text}]")
     values = _options_in(stage, key, value) if target == "section" else {key: value}
-    parsed.written |= values | _file_with_settings(parsed.written, values)
+    parsed.layers += [_layer(stage, name, inner) for name, inner in values.items()]
     if prefix:
         parsed.added |= values.keys()
     return None
@@ -209,47 +201,21 @@ def _parse_single_value(argument: _Argument, hint: str) -> Override | Problem:
     return override
 
 
-def _add_deletion(stage: StageInfo, key: str, expected: Any, parsed: Words) -> None:
-    """Record ~KEY, which also cancels the earlier assignments under that key."""
-    parsed.deleted[key] = expected
-    for earlier in _written_under(stage, key, parsed):
-        del parsed.written[earlier]
-
-
-def _drop_entry_edits(stage: StageInfo, key: str, parsed: Words) -> None:
-    """Cancel the earlier assignments to list entries that a new value of `key` replaces."""
-    for earlier in _written_under(stage, key, parsed):
-        if list_of(stage, earlier):
-            del parsed.written[earlier]
-
-
-def _written_under(stage: StageInfo, key: str, parsed: Words) -> list[str]:
-    """Return the assigned keys that name `key` or a part of it, in any spelling."""
-    start = f"{canonical(stage, key)}."
-    return [written for written in parsed.written if f"{canonical(stage, written)}.".startswith(start)]
+def _layer(stage: StageInfo, key: str, value: Any) -> Layer:
+    return Layer(from_leaves({tuple(canonical(stage, key).split(".")): value}), Source.ARGUMENT, spelled={key: value})
 
 
 def _with_deepspeed_file(stage: StageInfo, key: str, text: str, parsed: Words) -> str:
     """Return the key that `deepspeed=FILE.json` stands for. A choice of the group takes back an earlier file."""
     if key != "deepspeed" or text.startswith("{") or "deepspeed.json" not in stage.options:
         return key
-    if isinstance(parsed.written.get("deepspeed.json"), str):
-        del parsed.written["deepspeed.json"]
+    parsed.layers = [
+        layer for layer in parsed.layers if layer.is_for_stage or not is_json_path(layer.spelled.get("deepspeed.json"))
+    ]
     return "deepspeed.json" if is_json_path(text) else key
 
 
-def _file_with_settings(earlier: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
-    """If `deepspeed.json` is given both a path and a mapping, return the path, and the mapping's values by full key."""
-    key = "deepspeed.json"
-    match earlier.get(key), later.get(key):
-        case (str(path), dict(settings)) | (dict(settings), str(path)):
-            return {key: path, **dict(flatten(settings, f"{key}."))}
-    return {}
-
-
-def _read_for_stage(
-    stage: StageInfo, prefix: str, word: str, search: SearchPath, given: dict[str, str | None], parsed: Words
-) -> Problem | None:
+def _read_for_stage(stage: StageInfo, prefix: str, word: str, search: SearchPath, parsed: Words) -> Problem | None:
     """stages.NAME.KEY=VALUE is checked by every stage, and applies only to the one that it names."""
     name, _, rest = word.removeprefix(f"{BY_STAGE}.").partition(".")
     name, equals, _ = name.partition("=")
@@ -262,9 +228,13 @@ def _read_for_stage(
     if problem := _read(other, prefix + rest, search, {rest.partition("=")[0]: rest.partition("=")[2]}, alone):
         message = with_stage(problem.message, option_owners(other))
         return Problem(f"{BY_STAGE}.{name}.{problem.key}".rstrip("."), message)
-    values = alone.written | dict.fromkeys(alone.deleted, "???")
-    parsed.by_stage |= {f"{BY_STAGE}.{name}.{canonical(other, key)}": value for key, value in values.items()}
-    return _read(stage, prefix + rest, search, given, parsed) if other is stage else None
+    parsed.layers += [Layer({BY_STAGE: {name: layer.values}}, Source.ARGUMENT) for layer in alone.layers]
+    if other is stage:
+        parsed.layers += [layer._replace(is_for_stage=True) for layer in alone.layers]
+        parsed.added |= alone.added
+        parsed.groups += alone.groups
+        parsed.stage_groups += alone.groups
+    return None
 
 
 def _read_choice(

@@ -95,11 +95,14 @@ def check_command(plan: Plan, weights_needed: bool = True, pending: Sequence[Pat
     """
     composed = plan.command
     if composed.is_valid and isinstance(plan.error, OutdatedRun):  # which explains a missing input
-        raise ConfigError(list(composed.stale)) if composed.stale else plan.error
+        raise ConfigError(list(composed.draft.stale)) if composed.draft.stale else plan.error
     if composed.is_valid and not plan.starts_ranks:  # so its inputs may be gone
         return
     require_local_outputs(composed)
-    problems = [*composed.stale, *request_problems(composed.config, weights_needed=weights_needed, pending=pending)]
+    problems = [
+        *composed.draft.stale,
+        *request_problems(composed.config, weights_needed=weights_needed, pending=pending),
+    ]
     if problems or not composed.is_valid:
         raise ConfigError(composed.problems + composed.unmet + composed.spelling.applied(problems))
 
@@ -118,10 +121,11 @@ def _announce(plan: Plan, weights_needed: bool = True) -> None:
     check_command(plan, weights_needed)
     if plan.error:
         raise plan.error
+    composed.warn()
     if plan.starts_ranks:  # the inputs of a finished run may have been cleaned since
-        for problem in (*composed.ignored, *request_warnings(composed.config, composed.origin.given)):
+        for problem in (*composed.draft.ignored, *request_warnings(composed.config, composed.origin.merged.own_values)):
             notices.notify("ignored_option", str(problem))
-    warn_of_copied_config(composed.values, composed.origin.given, composed.origin.repeated)
+    warn_of_copied_config(composed.values, composed.origin.merged.own_values, composed.origin.repeated)
     if (original := composed.origin.repeated) is not None:
         with suppress(ModelError, ConfigError):  # without a readable record, there is nothing to compare with
             for named, state in StoredRun.open(original).compare_inputs(composed.values):

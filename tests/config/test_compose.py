@@ -12,14 +12,16 @@ import yaml
 
 from rlhf_cli.commands.help import ALL, command_help, default_text
 from rlhf_cli.config.applicable import applicable_options
-from rlhf_cli.config.compose import SWITCHES, Composed, compose_stage
+from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.recipes import conf_dir, default_choices, options, recipes
 from rlhf_cli.config.spelling import aliased
+from rlhf_cli.config.switches import SWITCHES
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.automatic.descriptions import composed_default
 from rlhf_cli.options.schema import STAGES, SftConfig, StageInfo, flatten, from_file, known_keys, to_dict
 from rlhf_cli.options.schema.options import variables
 from rlhf_cli.store.runs.directory import freeze
+from tests.support.stored_runs import take_directory
 
 
 def sft(*words: str) -> Composed:
@@ -48,7 +50,8 @@ def test_command_line_wins_over_recipe_over_group_over_schema(tmp_path: Path) ->
 
 def test_the_config_of_a_run_repeats_it_elsewhere(tmp_path: Path) -> None:
     first = sft("conf=shakespeare_bpe", "deepspeed=zero3", "data.path=x.txt", "data.columns.prompt=question")
-    frozen = freeze(tmp_path / "run", first.values | {"run_dir": str(tmp_path / "run")})
+    take_directory(tmp_path / "run", "new", first.values | {"run_dir": str(tmp_path / "run")}).close()
+    frozen = tmp_path / "run/config.yaml"
     assert sft(f"conf={frozen}").values == sft(f"conf={tmp_path / 'run'}").values == first.values
     changed = sft(f"conf={frozen}", "deepspeed=zero1", "optim.lr=1e-6").config
     assert changed.deepspeed.json == {"zero_optimization": {"stage": 1}}  # replaced, nothing left of zero3
@@ -148,7 +151,7 @@ def test_what_does_not_fit_hides_no_other_problem() -> None:
         ("defaults: [{optim: 1}]\n", "each entry must be .*own.yaml:1"),
         ("defaults: [own]\n", "includes itself; .*own.yaml"),
         ("defaults: [{override /size: x}]\n", "In 'own.yaml': Could not override 'size'"),
-        ("generation: {stop: {a: 1}}\n", "cannot be merged: .*own.yaml"),
+        ("model: {path: '${a'}\n", "model.path: cannot be resolved: .*own.yaml:1"),
         ("stage: rm\n", "own.yaml is a config of `rlhf rm`"),
         ("optim: {lr: '${nowhere.at_all}'}\n", "optim.lr: .*key 'nowhere.at_all' not found .*own.yaml:1"),
         ("model: {path: '${oc.env:NOT_SET}'}\n", "model.path: .*'NOT_SET' not found.*own.yaml:1"),

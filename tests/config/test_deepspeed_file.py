@@ -84,21 +84,21 @@ def test_own_settings_are_merged_with_the_file(line):
     Path("mine.yaml").write_text("deepspeed.json.steps_per_print: 5")
     composed = compose(ZERO | {"steps_per_print": 9}, line)
     assert composed.config.deepspeed.json == ZERO | {"steps_per_print": 5}
-    assert "steps_per_print=9" in str(composed.ignored)
+    assert "steps_per_print=9" in str(composed.draft.ignored)
 
 
 def test_the_file_replaces_a_choice_that_the_user_wrote():
     Path("deepspeed").mkdir()
     Path("deepspeed/mine.yaml").write_text("json: {zero_optimization: {stage: 1}}")
     composed = compose(ZERO, "--config-dir=. deepspeed=mine deepspeed=ds.json")
-    assert (composed.config.deepspeed.json, composed.ignored) == (ZERO, ())
+    assert (composed.config.deepspeed.json, composed.draft.ignored) == (ZERO, ())
 
 
 def test_an_own_warmup_ratio_replaces_the_warmup_steps_of_the_file():
     content = {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 1000}}}
     composed = compose(content, "deepspeed=ds.json optim.warmup_ratio=0.01")
     assert composed.config.optim == compose({}, "optim.schedule=constant optim.warmup_ratio=0.01").config.optim
-    assert "warmup_steps=1000" in str(composed.ignored)
+    assert "warmup_steps=1000" in str(composed.draft.ignored)
 
 
 def store(composed):
@@ -133,7 +133,7 @@ def test_a_path_that_a_program_assigns_is_referred_to_compose():
 def test_a_stage_without_deepspeed_leaves_the_file_to_the_stage_that_has_it():
     Path("mine.yaml").write_text("stages: {sft: {}, score: {}}")
     composed = compose(ZERO, "conf=mine.yaml deepspeed=ds.json", "score")
-    assert composed.ignored == ("deepspeed: has no effect on score",)
+    assert composed.draft.ignored == ("deepspeed: has no effect on score",)
 
 
 def test_a_setting_that_is_not_applied_is_a_warning(tmp_path, monkeypatch):
@@ -177,7 +177,7 @@ def test_numbers_become_options_and_auto_changes_nothing(content, expected):
     defaults = dict(flatten(compose_stage("sft", ["deepspeed=zero0"]).values))
     changed = {key: value for key, value in flatten(composed.values) if value != defaults[key]}
     assert changed == expected | {"deepspeed.name": "file"}
-    assert not composed.ignored
+    assert not composed.draft.ignored
 
 
 def test_other_names_of_zero_settings_reach_the_plan():
@@ -197,7 +197,7 @@ def test_every_setting_that_is_not_applied_is_named():
     }
     composed = compose(content, "optim.lr=0.1 deepspeed=ds.json", "grpo")
     assert (composed.config.optim.lr, composed.config.deepspeed.zero) == (0.1, {"stage": 1})
-    warnings = " ".join(composed.ignored)
+    warnings = " ".join(composed.draft.ignored)
     names = "overlap_comm offload_param warmup_type lr=0.5 loss_scale batch_size=12 accumulation_steps gradient_cliping"
     assert [name for name in names.split() if name not in warnings] == []
 

@@ -41,7 +41,7 @@ def test_both_spellings_give_one_config(words):
     composed = grpo(*words)
     assert composed.problems == []
     assert (composed.config.ppo.kl_coef, composed.config.ppo.alarms.window) == (0.1, 5)
-    assert (composed.values, composed.origin._replace(line=expected.origin.line)) == (expected.values, expected.origin)
+    assert (composed.values, composed.origin.merged.own_values) == (expected.values, expected.origin.merged.own_values)
 
 
 @pytest.mark.parametrize(

@@ -132,8 +132,8 @@ def test_random_projects_compose_as_in_hydra(tmp_path):
 
 def test_hydra_reads_the_shipped_presets_as_we_do():
     with hydra.initialize_config_dir(str(conf_dir()), version_base=None):
-        expected = OmegaConf.to_container(hydra.compose("grpo", ["lora=qlora", "method=dapo"]))
-    assert dict(flatten(expected)).items() <= values("grpo", "lora=qlora", "method=dapo").items()
+        expected = OmegaConf.to_container(hydra.compose("grpo", ["lora=r16", "method=dapo"]))
+    assert dict(flatten(expected)).items() <= values("grpo", "lora=r16", "method=dapo").items()
 
 
 @pytest.mark.parametrize("stage", ["sft", "grpo", "raft"])
@@ -333,7 +333,7 @@ def test_a_value_of_another_stage_must_be_the_same_in_both(project, name):
 def test_the_callers_resolvers_are_restored_after_a_timeout(project, monkeypatch):
     """The thread that resolves cannot be stopped, so it must not be the one that restores them."""
     released = threading.Event()
-    monkeypatch.setattr("rlhf_cli.config.merge.SLOWEST", 0.5)
+    monkeypatch.setattr("rlhf_cli.config.interpolation.SLOWEST", 0.5)
     monkeypatch.setenv("OWN_VARIABLE", "own value")
     OmegaConf.register_new_resolver("blocked", released.wait)
     try:
@@ -355,7 +355,7 @@ def test_a_file_beside_the_shipped_ones_is_the_users_own(tmp_path, monkeypatch):
     conf = shutil.copytree(conf_dir(), tmp_path / "conf")
     monkeypatch.setattr("rlhf_cli.config.recipes.conf_dir", lambda: conf)
     (conf / "mine.yaml").write_text("train: {seed: 3}")
-    assert compose_stage("sft", [f"conf={conf}/mine.yaml"]).origin.given == {"train": {"seed": 3}}
+    assert compose_stage("sft", [f"conf={conf}/mine.yaml"]).origin.merged.own_values == {"train": {"seed": 3}}
 
 
 def test_a_file_that_nothing_names_is_not_read(project):

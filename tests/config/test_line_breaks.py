@@ -10,4 +10,4 @@ from rlhf_cli.config.ignored import request_warnings
 def test_only_an_escaped_line_break_is_named(text, keys):
     composed = compose_stage("generate", [f'generation.stop=["{text}"]'])
     assert composed.config.generation.stop == [text]
-    assert [warning.key for warning in request_warnings(composed.config, composed.origin.given)] == keys
+    assert [warning.key for warning in request_warnings(composed.config, composed.origin.merged.own_values)] == keys

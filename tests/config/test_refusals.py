@@ -190,20 +190,15 @@ score | reward.sources=[{pth: x, weight: a}, 3] | score.passes_above=nan
     reward.sources[0].weight: got 'a'; allowed: number
     reward.sources[1]: must be a section of options, got 3
     reward.sources[0].path: is required by type model
-sft | lora.r=64 | model.arch.num_layers=2 | model.tokenizer.vocab_size=99 | model.trainable.last_layers=3
-| model.trainable.patterns=[head] | model.trainable.lisa_interval=3 | optim=noam | optim.min_lr_ratio=0.2
-| optim.warmup_ratio=0 | optim.min_warmup_steps=9 | train.early_stopping.min_delta=1 | generation.prompts=[a]
-| generation.num_prompts=2 | logging.wandb_project=x
-    lora.r: is only used with lora.enabled=true (or lora=r16); set that, or remove this option
+sft | model.arch.num_layers=2 | model.tokenizer.vocab_size=99 | model.trainable.last_layers=3
+| model.trainable.patterns=[head] | model.trainable.lisa_interval=3 | train.early_stopping.min_delta=1
+| logging.wandb_project=x
     model.arch.num_layers: is only used with model.init=scratch; set that, or remove this option
     model.tokenizer.vocab_size: is only used with model.tokenizer.train=bpe|word|char; set that, or remove this option
     model.trainable.last_layers: is only used with model.trainable.mode=last_layers; set that, or remove this option
     model.trainable.patterns: is only used with model.trainable.mode=patterns; set that, or remove this option
     model.trainable.lisa_interval: is only used with model.trainable.mode=lisa; set that, or remove this option
-    optim.min_lr_ratio: is only used with optim.schedule=linear or cosine; set that, or remove this option
-    optim.min_warmup_steps: is only used with optim.warmup_ratio > 0; set that, or remove this option
     train.early_stopping.min_delta: is only used with train.early_stopping.patience > 0; set that, or remove this
-    generation.num_prompts: is only used with generation.prompts=[]; set that, or remove this option
     logging.wandb_project: is only used with logging.wandb=true; set that, or remove this option
 evaluate | evaluate.policies=[rm,lora/model,plain_rm,open,lost,./sff,f.py,empty,pickled,config_only,both,damaged]
     [0]: rm (a run of `rlhf rm`) holds a reward model; a policy is needed here, a run of `rlhf sft`; ppo and raft take
@@ -507,7 +502,7 @@ def test_what_is_damaged(
     else:
         (tmp_path / name).write_text(content)
     if "takes longer" in message:
-        limit = "config.merge.SLOWEST" if name == "mine.yaml" else "data.render.templates.SLOWEST_TEXT"
+        limit = "config.interpolation.SLOWEST" if name == "mine.yaml" else "data.render.templates.SLOWEST_TEXT"
         monkeypatch.setattr(f"rlhf_cli.{limit}", 0.05)  # it goes on beside the next tests, for a second or two
     in_here = lambda command, **_: SimpleNamespace(returncode=worker.main(command[3:]))
     monkeypatch.setattr("rlhf_cli.launch.job.subprocess", SimpleNamespace(run=in_here))

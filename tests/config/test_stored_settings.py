@@ -17,6 +17,7 @@ from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema.options import opt, section
 from rlhf_cli.options.schema.upgrade import upgraded
+from rlhf_cli.store.manifest import update_manifest
 from tests.support.stored_runs import accepted_plan, take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
@@ -64,6 +65,7 @@ def test_changed_schema_defaults_do_not_reach_a_started_run(tmp_path):
     edit_stored(tmp_path, lambda values: values["ppo"].update(lam=0.123))
     edit_stored(tmp_path, lambda values: values["generation"].update(batch_size=7))
     edit_stored(tmp_path, lambda values: values["reward"]["sources"][0].update(retries=17))
+    update_manifest(tmp_path, started_by="0.8.0")
 
     composed = resume(tmp_path, "ppo", *INPUTS, REWARD)
 
@@ -149,7 +151,7 @@ def test_a_former_default_of_an_unread_option_blocks_nothing(tmp_path):
 
 def test_timeouts_and_retries_of_a_reward_source_may_change(tmp_path):
     start(tmp_path, "ppo", *INPUTS, REWARD.replace("type:", "weight: 2, type:"))
-    (source,) = resume(tmp_path, "ppo", REWARD.replace("type:", "retries: 17, type:")).config.reward.sources
+    (source,) = resume(tmp_path, "ppo", REWARD.replace("type:", "retries: 17, weight: 2, type:")).config.reward.sources
     assert (source.retries, source.weight) == (17, 2)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from rlhf_cli.config.words import FREE_FORM
+from rlhf_cli.config.layers import FREE_FORM
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import collect, nested
 from tests.support.advised import LITERAL, OVERRIDE, PACKAGE, strings

@@ -53,7 +53,7 @@ MODEL = "{path: some/model}"
 def test_an_option_that_no_source_reads_is_named(stage, sources, words, keys):
     composed = compose_stage(stage, [f"reward.sources=[{sources}]", *words])
     assert not composed.problems
-    assert [warning.key for warning in request_warnings(composed.config, composed.origin.given)] == keys
+    assert [warning.key for warning in request_warnings(composed.config, composed.origin.merged.own_values)] == keys
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_copy_of_a_stored_config_names_no_option_in_vain(tmp_path):
     values = compose_stage("score", [f"reward.sources=[{MODEL}, {SERVER}]"]).values
     (tmp_path / "copy.yaml").write_text(yaml.safe_dump(values))
     composed = compose_stage("score", [f"conf={tmp_path}/copy.yaml"])
-    assert list(request_warnings(composed.config, composed.origin.given)) == []
+    assert list(request_warnings(composed.config, composed.origin.merged.own_values)) == []
 
 
 @pytest.mark.parametrize("kind", get_args(RewardSourceConfig.__annotations__["type"]))

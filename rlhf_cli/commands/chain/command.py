@@ -18,8 +18,7 @@ from rlhf_cli.common.messages import tell, tell_error
 from rlhf_cli.common.stage_prefix import naming_stages, with_stage
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.hints.flags import is_flag
-from rlhf_cli.config.layers import BY_STAGE, not_a_stage
-from rlhf_cli.config.owners import key_of
+from rlhf_cli.config.layers import not_a_stage
 from rlhf_cli.config.request import owners_in, read_request
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError
 from rlhf_cli.launch import job
@@ -47,8 +46,7 @@ def split_stages(words: list[str]) -> tuple[list[str], list[str]]:
         raise ConfigError(Problem("", f"no stage given; {USAGE}"))
     if unknown := [Problem(name, not_a_stage(name)) for name in stages if name not in STAGES]:
         raise ConfigError(unknown)
-    # As in a file, a stage's own option overrides a shared one, wherever it stands.
-    return stages, sorted(words[len(stages) :], key=lambda word: key_of(word).startswith(f"{BY_STAGE}."))
+    return stages, words[len(stages) :]
 
 
 def check_arguments(words: list[str], flags: Collection[str], known_flags: Collection[str]) -> None:

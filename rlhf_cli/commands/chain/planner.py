@@ -85,7 +85,8 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
     notices.install(notices.Handler())
     for note in composed.notes:
         tell(with_stage(note))
-    for warning in composed.ignored:
+    composed.warn()
+    for warning in composed.draft.ignored:
         notices.notify("ignored_option", warning)
     if link.reward_from:
         tell(f"its options and files are checked; the rest needs the reward of {link.reward_from}")
@@ -95,9 +96,9 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         return
     if problems := job.request_problems(config, weights_needed=False):
         raise ConfigError(composed.spelling.applied(problems))
-    for problem in request_warnings(config, composed.origin.given):
+    for problem in request_warnings(config, composed.origin.merged.own_values):
         notices.notify("ignored_option", str(problem))
-    warn_of_copied_config(link.plan.values, composed.origin.given, composed.origin.repeated)
+    warn_of_copied_config(link.plan.values, composed.origin.merged.own_values, composed.origin.repeated)
     stage = STAGES[link.stage]
     if link.awaited and not stage.trains:  # their dry runs may load weights
         tell("its options and files are checked; the rest needs trained weights")

@@ -19,13 +19,11 @@ class Chosen(NamedTuple):
 
     Attributes:
         replaced: The values that the chosen ones have replaced.
-        set_options: Those that the user has set, among the options that the rules read.
         is_grpo: The method is GRPO or one of its variants.
     """
 
     lines: Lines
     replaced: dict[str, Any]
-    set_options: list[str]
     is_grpo: bool
 
     def to_json(self) -> dict[str, Any]:
@@ -36,9 +34,7 @@ def read_chosen(run_dir: Path) -> Chosen | None:
     """Return None for a run of release 0.6.0 or earlier, and if the record is damaged."""
     try:
         stored = json.loads((run_dir / CHOICES).read_bytes())["automatic"]
-        return Chosen(
-            from_json(stored["lines"]), dict(stored["replaced"]), list(stored["set_options"]), stored["is_grpo"]
-        )
+        return Chosen(from_json(stored["lines"]), dict(stored["replaced"]), stored["is_grpo"])
     except (OSError, ValueError, KeyError, TypeError):
         return None
 

@@ -66,3 +66,8 @@ def rules_of(stage: str, *phases: Phase) -> list[AutomaticRule]:
 def composed_options(stage: str) -> list[str]:
     """Return the options whose automatic values stand in config.yaml."""
     return [key for rule in rules_of(stage, Phase.CONFIG) for key in rule.options]
+
+
+def composed_inputs(stage: str) -> set[str]:
+    """Return the options that the rules for those values read."""
+    return {key for rule in rules_of(stage, Phase.CONFIG) for key in (*rule.options, *rule.dependencies)}

@@ -206,7 +206,9 @@ class ModelConfig(LoadedModelConfig):
 class LoraConfig(Options):
     """Low-rank adapters (arXiv 2106.09685)."""
 
-    enabled: bool = opt(False, "train an adapter instead of the model")
+    enabled: bool = opt(
+        False, "train an adapter instead of the model; if you do not set it, any other lora option turns it on"
+    )
     r: int = opt(16, "rank of the adapter matrices", ge=1)
     alpha: float = opt(32.0, "scaling numerator: the adapter is scaled by alpha / r", gt=0)
     dropout: float = opt(0.0, "dropout on the adapter's input", ge=0, lt=1)

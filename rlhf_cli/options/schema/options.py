@@ -106,11 +106,12 @@ class Unread(Problem):
 class Options:
     """The base of configs and their sections. It rejects an assignment that nothing would read."""
 
-    __slots__ = ("_assigned", "_is_frozen")  # which keeps them out of vars()
+    __slots__ = ("_assignments", "_is_frozen")  # which keeps them out of vars()
 
-    def is_assigned(self, name: str) -> bool:
-        """Whether a program has assigned to this option, if only the value that it had."""
-        return name in getattr(self, "_assigned", ())
+    @property
+    def assignments(self) -> tuple[str, ...]:
+        """The names that a program has assigned to. Like the arguments of a command, they become a layer."""
+        return getattr(self, "_assignments", ())
 
     if not typing.TYPE_CHECKING:  # mypy would allow every attribute
 
@@ -120,7 +121,7 @@ class Options:
             if name in vars(self):
                 if getattr(self, "_is_frozen", False):
                     raise dataclasses.FrozenInstanceError(f"cannot assign {name} after the automatic values are chosen")
-                super().__setattr__("_assigned", {name, *getattr(self, "_assigned", ())})
+                super().__setattr__("_assignments", (*self.assignments, name))
             super().__setattr__(name, value)
 
 
@@ -261,7 +262,7 @@ def nested(cls: Any, values: Mapping[str, Any], prefix: str = "") -> dict[str, A
     """Normalize the values of a hand-written file for the config class `cls`.
 
     A dotted key ("optim.lr") is nested, as on the command line. A section, mapping or list whose entries are all
-    commented out is removed. Raises ConfigError if a key is set both in dotted and in nested form.
+    commented out is removed. Raises ConfigError if a key has different values in dotted and in nested form.
     """
     hints = {field.name: field.type for field in dataclasses.fields(cls)}
     result: dict[str, Any] = {}
@@ -275,18 +276,19 @@ def nested(cls: Any, values: Mapping[str, Any], prefix: str = "") -> dict[str, A
             continue
         if is_section and isinstance(value, Mapping):
             value = nested(hint, value, f"{prefix}{name}.")
-        result = _merged(result, {name: value}, prefix)
+        result = united(result, {name: value}, prefix)
     return result
 
 
-def _merged(first: Mapping[str, Any], second: Mapping[str, Any], prefix: str) -> dict[str, Any]:
+def united(first: Mapping[str, Any], second: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return two nested mappings as one. Raises ConfigError where they disagree."""
     result = dict(first)
     for key, value in second.items():
         if key not in first:
             result[key] = value
         elif isinstance(first[key], Mapping) and isinstance(value, Mapping):
-            result[key] = _merged(first[key], value, f"{prefix}{key}.")
-        else:
+            result[key] = united(first[key], value, f"{prefix}{key}.")
+        elif first[key] != value:
             raise ConfigError(Problem(f"{prefix}{key}", f"is set twice, to {first[key]!r} and {value!r}; keep one"))
     return result
 

@@ -315,7 +315,7 @@ def _outdated(run_dir: Path, found: RunComparison) -> OutdatedRun:
 
 def _other_config(run_dir: Path, found: RunComparison) -> ConfigError:
     redo = "" if Fact.OTHER_STAGE in found.facts else "set resume=redo to replace it, "
-    advice = f"{redo}use another run_dir, or leave these options unset to keep their values:"
+    advice = f"{redo}use another run_dir, or restore these options:"
     return refusal(
         "\n  - ".join([f"{run_dir} holds a run with a different config; {advice}", *found.options.conflicts])
     )

@@ -107,7 +107,9 @@ def test_an_option_that_no_stage_of_the_chain_accepts_is_rejected(word, new_proj
 
 def test_a_stage_on_its_own_skips_only_the_options_of_all_training_stages(new_project, capsys):
     assert main(["merge-lora", *TINY, "train.seed=2", "launch=slurm", "--cfg=job"]) == 0
-    assert compose_stage("merge-lora", [*TINY, "train.seed=2"]).ignored == ("train.seed: has no effect on merge-lora",)
+    assert compose_stage("merge-lora", [*TINY, "train.seed=2"]).draft.ignored == (
+        "train.seed: has no effect on merge-lora",
+    )
     assert main(["ppo", *TINY, "train.max_steps=10"]) == 2
     assert "stages.sft.train.max_steps=10 stages.rm.train.max_steps=10" in capsys.readouterr().err
     assert main(["merge-lora", "merge.adapter=rm", "train.seed=2", "--cfg=job"]) == 2

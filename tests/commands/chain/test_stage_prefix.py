@@ -62,7 +62,7 @@ def test_a_script_that_calls_each_stage_itself_gets_the_working_spelling(key, ne
 
 
 def test_an_error_names_the_stage_only_in_a_project(new_project, capsys):
-    assert main(["sft", "conf=conf/chain.yaml", "lora.r=4"]) == 2
-    assert " stages.sft.lora.enabled=true" in capsys.readouterr().err
-    assert main(["sft", "conf=qwen3_8b", "lora.r=4"]) == 2
-    assert " lora.enabled=true" in capsys.readouterr().err
+    assert main(["sft", "conf=conf/chain.yaml", "logging.wandb_project=a"]) == 2
+    assert " stages.sft.logging.wandb=true" in capsys.readouterr().err
+    assert main(["sft", "conf=qwen3_8b", "logging.wandb_project=a"]) == 2
+    assert " logging.wandb=true" in capsys.readouterr().err

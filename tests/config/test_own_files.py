@@ -1,0 +1,224 @@
+"""The user's own files describe what runs: switches, presets, precedence, and lines that are deleted later."""
+
+import copy
+import json
+from pathlib import Path
+
+import pytest
+
+from rlhf_cli import api
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
+from rlhf_cli.launch import job
+from rlhf_cli.options.schema import LoraConfig, SftConfig
+from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.store.manifest import update_manifest
+from tests.support.stored_runs import take_directory
+
+INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "run_dir=run"]
+LEARNED = "reward.sources=[{path:org/rm}]"
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def compose(text, words="", stage="sft", **options):
+    Path("own.yaml").write_text(text)
+    return compose_stage(stage, ["conf=own.yaml", *INPUTS, *words.split()], **options)
+
+
+def start(composed, state="new"):
+    assert composed.is_valid
+    take_directory(Path("run"), state, composed.values, composed.origin).close()
+    Path("run/checkpoints/step_00000001").mkdir(parents=True, exist_ok=True)
+
+
+def start_with_0_8(text, words="", stage="sft"):
+    composed = compose(text, f"{words} defaults_of=0.8.0", stage)
+    start(composed._replace(values=composed.values | {"defaults_of": None}))
+    choices = json.loads(Path("run/choices.json").read_text())
+    del choices["files"]
+    choices["given"].remove("defaults_of")
+    Path("run/choices.json").write_text(json.dumps(choices))
+    update_manifest(Path("run"), started_by="0.8.0")
+
+
+def keys(problems):
+    return [problem.key for problem in problems]
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "is_on"),
+    [
+        ("lora: {r: 8}", "", True),
+        ("lora: {r: 16}", "", True),
+        ("", "lora.alpha=4", True),
+        ("vars: {peft: {r: 8}}\nlora: ${vars.peft}", "", True),
+        ("defaults: [recipe/sft/smollm2, _self_]\nlora: {r: 8}", "", True),
+        ("lora: {r: 8, enabled: false}", "", False),
+        ("lora: {r: 8}", "lora=none", False),
+        ("lora: {r: 8}", "~lora", False),
+        ("lora: {r: 8}", "~lora.r", False),
+        ("", "lora.r=8 lora=none", False),
+        ("lora: {r: 8}\nstages: {sft: {lora: none}}", "", False),
+        ("stages: {sft: {lora: none}}", "lora.r=8", False),
+        ("stages: {rm: {lora: {r: 8}}}", "", False),
+    ],
+)
+def test_loras_options_turn_it_on_unless_the_user_turns_it_off(text, words, is_on):
+    composed = compose(text, words)
+    assert (composed.config.lora.enabled, "LoRA is on" in str(composed.notes)) == (is_on, is_on)
+    assert composed.problems + composed.unread == []
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "errors", "warnings"),
+    [
+        ("model.trainable.last_layers: 2", "", ["model.trainable.last_layers"], []),
+        ("model.trainable.last_layers: 1", "", [], ["model.trainable.last_layers"]),
+        ("model.trainable.last_layers: 2", "model.trainable.mode=all", [], []),
+        ("model.trainable.last_layers: 2", "defaults_of=0.8.0", [], ["model.trainable.last_layers"]),
+        ("lora: {r: 8}", "defaults_of=0.8.0", [], ["lora.r"]),
+        ("lora: {enabled: false}", "lora.r=8", ["lora.r"], []),
+        ("logging: {wandb_project: mine}", "", [], ["logging.wandb_project"]),
+        ("logging: {wandb_project: mine, wandb: false}", "", [], []),
+        ("optim: noam", "optim.min_lr_ratio=0.2", ["optim.min_lr_ratio"], []),
+        ("optim.warmup_ratio: 0", "optim.min_warmup_steps=9", ["optim.min_warmup_steps"], []),
+        ("generation.prompts: [a]", "generation.num_prompts=2", ["generation.num_prompts"], []),
+        ("generation: {stop: {a: 1}}", "", ["generation.stop"], []),
+        ("train.early_stopping.min_delta: 0", "", [], []),
+    ],
+)
+def test_an_option_that_nothing_reads_is_reported(text, words, errors, warnings):
+    composed = compose(text, words)
+    assert (keys(composed.problems), keys(composed.unread)) == (errors, warnings)
+
+
+def test_a_constructed_section_does_not_turn_lora_on():
+    edited = api.compose("sft", [])
+    edited.lora = LoraConfig(enabled=False, r=8)
+    for config, source in (edited, edited._composed), (SftConfig(lora=edited.lora), None):
+        composed = compose_edited("sft", config, source)
+        assert (composed.config.lora.enabled, composed.problems, keys(composed.unread)) == (False, [], ["lora.r"])
+
+
+def test_a_copy_of_a_config_has_its_own_assignments():
+    config = api.compose("sft", ["lora.r=8"])
+    other = copy.deepcopy(config)
+    other.lora.enabled = False
+    assert [compose_edited("sft", each, each._composed).config.lora.enabled for each in (config, other)] == [
+        True,
+        False,
+    ]
+
+
+@pytest.mark.parametrize("chain", [(), ("sft",)])
+@pytest.mark.parametrize(
+    ("text", "words", "same"),
+    [
+        ("deepspeed: zero3_offload", "deepspeed=zero3", "deepspeed=zero3"),
+        ("defaults: [{deepspeed@stages.sft.deepspeed: zero3_offload}]", "deepspeed=zero3", "deepspeed=zero3"),
+        ("lora: qlora\nstages: {sft: {lora: r16}}", "", "lora=r16"),
+        ("defaults: [{optim: llama2}]\noptim: constant\noptim.lr: 0.5", "", "optim=constant optim.lr=0.5"),
+        ("method: dapo\nstages: {sft: {}, ppo: {lora: qlora}}", "", ""),
+        ("", "stages.sft.lora=none lora.enabled=true", ""),
+        ("", "stages.sft.lora=r16 lora=qlora", "lora=r16"),
+        ("", "stages.sft.train.seed=5 train.seed=2", "train.seed=5"),
+        ("", "stages.sft.train.seed=5 ~train.seed", "train.seed=5"),
+    ],
+)
+def test_a_later_layer_replaces_an_earlier_one(text, words, same, chain):
+    composed = compose(text, words, chain=chain)
+    assert (composed.values, composed.problems) == (compose("", same).values, [])
+
+
+def test_a_line_chooses_a_preset_of_the_users():
+    Path("optim").mkdir()
+    Path("optim/fast.yaml").write_text("defaults: [llama2]\nlr: 0.5")
+    assert compose("optim: fast").values == compose("", "optim=llama2 optim.lr=0.5").values
+
+
+@pytest.mark.parametrize("stage", ["dpo", "ppo"])
+def test_qlora_has_no_dropout_where_the_stage_allows_none(stage):
+    composed = compose(f"stages: {{{stage}: {{lora: qlora}}}}", stage=stage)
+    assert (composed.config.model.quantization, composed.config.lora.dropout) == ("nf4", 0)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "key"),
+    [
+        ("data: {limit: 8}", "", "data.limit"),
+        ("stages: {ppo: {data: {limit: 8}}}", "", "data.limit"),
+        ("optim: {lr: 0.5}", "", "optim.lr"),
+        ("optim: {lr: 0.5}", "optim: {lr: auto}", "optim.lr"),
+        ("lora: {r: 16}", "", "lora.enabled"),
+        ("lora: r16", "", "lora.enabled"),
+        ("defaults: [{optim: adamw}]", "", "optim.lr"),
+        ("ppo: {kl_coef: 0.05}", "", "reward.normalize"),
+        ("data.chat_template_kwargs: {a: 1, b: 2}", "data.chat_template_kwargs: {a: 1}", "data.chat_template_kwargs.b"),
+        ("reward.rules: [{pattern: a, score: 3}]", "reward.rules: [{pattern: a}]", "reward.rules[0].score"),
+    ],
+)
+def test_deleting_a_line_is_a_change(before, after, key):
+    start(compose(before, LEARNED, "ppo"))
+    start(compose_stage("ppo", ["run_dir=run"]), "unfinished")
+    assert job.plan_for(compose(before, LEARNED, "ppo")).state == "unfinished"
+    assert f"{key}: was" in str(job.plan_for(compose(after, LEARNED, "ppo")).error)
+
+
+def test_a_line_without_effect_on_the_result_may_come_and_go():
+    start(compose("deepspeed: zero3"))
+    for text, name in ("", "auto"), ("deepspeed: zero3", "zero3"):
+        composed = compose(text)
+        assert (composed.config.deepspeed.name, job.plan_for(composed).state) == (name, "unfinished")
+        start(composed, "unfinished")
+
+
+@pytest.mark.parametrize(
+    ("word", "key", "warns"),
+    [
+        ("data.limit=8", "data.limit", True),
+        ("lora=r16", "lora.enabled", True),
+        ("+experiment=trial", "data.limit", True),
+        ("train.log_every=7", "train.log_every", False),
+    ],
+)
+def test_an_omitted_argument_keeps_its_value(word, key, warns, notice_handler):
+    Path("experiment").mkdir()
+    Path("experiment/trial.yaml").write_text("# @package _global_\ndata: {limit: 8}")
+    started = compose("train.seed: 3", word)
+    start(started)
+    resumed = compose("train.seed: 3")
+    assert option_in(resumed.values, key) == option_in(started.values, key)
+    for composed in resumed, compose("train.seed: 3", word), compose_stage("sft", ["run_dir=run"]):
+        composed.warn()
+    assert [key in each.message and "resume=redo" in each.message for each in notice_handler.notices] == [True] * warns
+
+
+def test_a_list_replaces_the_stored_one_and_an_index_edits_it(monkeypatch):
+    monkeypatch.setenv("WEIGHT", "2")
+    start(compose("", "reward.sources=[{path:org/a},{path:org/b,weight:0}]", "ppo"))
+    weights = {"reward.sources=[{path:org/a},{path:org/b}]": [1, 1], "reward.sources.0.weight=${oc.env:WEIGHT}": [2, 0]}
+    for word, expected in weights.items():
+        sources = api.compose("ppo", ["ppo.continue_from=run", word]).reward.sources
+        assert [source.weight for source in sources] == expected
+
+
+@pytest.mark.parametrize("resume", ["auto", "redo"])
+@pytest.mark.parametrize(
+    ("text", "words", "key", "value"),
+    [
+        ("lora: {r: 8}", "", "lora.enabled", False),
+        ("model.trainable.last_layers: 2", "", "model.trainable.mode", "all"),
+        ("defaults: [{optim@stages.sft.optim: llama2}]", "optim=constant", "optim.weight_decay", 0.1),
+        ("", "lora.enabled=true stages.sft.lora=none", "lora.enabled", True),
+        ("", "stages.sft.train.seed=5 train.seed=2", "train.seed", 2),
+    ],
+)
+def test_a_run_of_0_8_0_keeps_the_meaning_of_its_command(text, words, key, value, resume):
+    start_with_0_8(text, words)
+    composed = compose(text, f"{words} resume={resume}")
+    assert (option_in(composed.values, key), composed.problems) == (value, [])
+    assert job.plan_for(composed).state == "unfinished"
