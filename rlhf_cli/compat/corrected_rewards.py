@@ -20,12 +20,12 @@ from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.models.heads.score_token import find_score_token
 from rlhf_cli.models.save.token_ids import may_end_text
-from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.model.info import RewardModelInfo
 from rlhf_cli.reward.model.source import ModelSource
-from rlhf_cli.reward.rewards import Rewards
+from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import ResponseFormat, ScoredText
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.stops import kept_part
@@ -142,6 +142,12 @@ def score_revisions(run_dir: Path, rewards: Rewards, texts: Texts) -> dict[str, 
     if started_before(run_dir, "0.9.0") and (names := corrections_of_0_9(rewards, texts)):
         revised["corrections"] = [*revised.get("corrections", ()), *names]
     return revised
+
+
+def evaluation_revisions(config: RewardConfig, texts: Texts) -> list[str]:
+    """The same for `rlhf evaluate`, whose stored scores may outlive the manifest that names their release."""
+    models = [source for source in config.sources if source.is_model]
+    return corrections_of_0_9(open_rewards(RewardConfig(models), None), texts) if models else []
 
 
 def _corrections_of_0_7(config: Any, rewards: Rewards, format: ResponseFormat, texts: Texts) -> list[str]:

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
-from rlhf_cli.compat.corrected_rewards import corrections, score_revisions
+from rlhf_cli.compat.corrected_rewards import corrections, evaluation_revisions, score_revisions
 from rlhf_cli.data.rows import Message
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
@@ -73,6 +73,7 @@ def test_every_prompt_gets_the_format_of_training(data, is_earlier, project):
     for text in (QUESTION, PLAIN) if is_earlier else ():
         expected = ["model_format"] * ((text is QUESTION) is is_text)
         assert corrections(["0.9.0"], None, rewards, None, [text].copy, run_dir) == expected
+        assert evaluation_revisions(rewards.config, [text].copy) == expected
         assert score_revisions(run_dir, rewards, [text].copy).get("corrections", []) == expected
 
 

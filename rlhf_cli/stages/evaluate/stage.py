@@ -25,6 +25,7 @@ import torch
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.common.wrapping import print_wrapped
+from rlhf_cli.compat.corrected_rewards import evaluation_revisions
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import restore_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
@@ -327,7 +328,8 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     options = to_dict(RewardConfig(reward.sources, reward.normalizes_models, reward.clip)) | {"batch_size": None}
     has_grader = any(source.type not in ("model", "classifier") for source in config.reward.sources)
     grading: list[Any] = [GRADING] if has_grader else []
-    grading.append("inputs 4")  # as of 0.9.0; the manifest cannot tell, since the parts may outlive it
+    grading.append("inputs 3")  # as of 0.8.0; the manifest cannot tell, since the parts may outlive it
+    grading += from_main(lambda: evaluation_revisions(reward, lambda: candidates[0].texts))
     modes = [source.images for source in config.reward.sources]
     if candidates[0].questions.has_images and "ignore" in modes:  # `result_keys` omits every option of this name
         grading.append(modes)
