@@ -11,6 +11,7 @@ import logging
 import shutil
 import sys
 import tempfile
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -96,9 +97,7 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
             bundle = load_tokenizer_bundle(config, run_dir, run, read_images)
             model = build_model(config, bundle, None, _labels(run_dir, manifest), run, path)
     is_reward_model = not stage.iterates and config.HAS_SCORE_HEAD
-    if is_reward_model and manifest.get("template") == "none":  # its data has decided that
-        bundle = bundle._replace(template=TEMPLATES["none"])
-    bundle = bundle._replace(has_images=any(source.get("images") for source in sources))
+    bundle = _as_recorded(bundle, manifest)
     writer = ModelWriter(bundle, base if config.lora.enabled else None, is_reward_model=is_reward_model)
     # The mean and std of a reward model's scores are known only for the steps at which it was evaluated.
     reward = _reward_in(run_dir / "evaluation" / f"{path.name}.json") if is_reward_model else None
@@ -123,6 +122,13 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
     manifest = finished_manifest(path, manifest | {"status": "complete", "output": writer.output()})
     write_model_card(path, manifest)
     write_json(path / MANIFEST, manifest)
+
+
+def _as_recorded(bundle: TokenizerBundle, manifest: Mapping[str, Any]) -> TokenizerBundle:
+    """Restore the choices that depend on the run's data, which is not read again."""
+    if manifest.get("template") == "none" and bundle.template.name != "none":  # a reward model for plain text
+        bundle = bundle._replace(template=TEMPLATES["none"])
+    return bundle._replace(has_images=any(source.get("images") for source in manifest.get("data") or []))
 
 
 def _loop_state(path: Path) -> dict[str, Any]:
