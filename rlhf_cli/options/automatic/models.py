@@ -34,7 +34,7 @@ class CriticStart(NamedTuple):
 def restate_template(inputs: Inputs) -> ChosenValues:
     name = inputs[TEMPLATE]
     if name == "none":
-        return ChosenValues({"data.template": name}, "the model has no chat template")
+        return ChosenValues({"data.template": name}, "the model has no chat template, or is trained without one")
     if name in ("tokenizer", "file"):  # a run saves a template from a file in its tokenizer
         return ChosenValues({"data.template": "tokenizer"}, "the model's own template")
     if name == "chatml":
