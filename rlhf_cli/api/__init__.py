@@ -19,6 +19,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import call_own_handlers
 from rlhf_cli.node.system import require_linux
 from rlhf_cli.options import schema
+from rlhf_cli.options.schema.options import Unread
 from rlhf_cli.store.manifest import read_manifest
 
 
@@ -36,7 +37,7 @@ def compose(stage: str, overrides: list[str]) -> Any:
     if name not in schema.STAGES:
         raise ConfigError(Problem("", f"unknown stage {stage!r}; stages: {', '.join(schema.STAGES)}"))
     composed = compose_stage(name, overrides)
-    if composed.problems:
+    if not all(isinstance(problem, Unread) for problem in composed.problems):  # the program may still set a switch
         raise ConfigError(composed.problems)
     composed.config._composed = composed  # a resumed run has to tell the caller's values from defaults
     return composed.config

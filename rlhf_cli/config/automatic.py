@@ -34,8 +34,10 @@ def choose(origin: Origin, merged: Merged, parent: Path | None) -> tuple[dict[st
     config = merged.checked[0]
     requested = origin.merged
     commanded = requested.options_from(Source.SHIPPED, *USER)
-    fixed = commanded | requested.options_from(Source.STORED, Source.REPEATED)
+    fixed = commanded | requested.options_from(Source.INHERITED, Source.REPEATED)
     is_grpo = any(is_grpo_preset(layer.values, layer.file.is_shipped) for layer in requested.layers if layer.file)
+    if origin.copied and (earlier := read_chosen(origin.copied)):
+        return _choose_again(config, earlier, commanded, origin.copied)
     if parent:
         return _choose_for_branch(config, requested.checked[0], fixed, is_grpo, origin, parent)
     # With conf=RUN/config.yaml, another KL coefficient is on the scale that the run has shown.

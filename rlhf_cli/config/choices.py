@@ -37,7 +37,7 @@ class Origin(NamedTuple):
     the arguments that name the user's files; time: that of `${now:...}`, if a value has it; line: the command for a
     shell, without secrets; repeated: the run whose config.yaml is its conf=; chosen: the automatic values that the
     config has already; deepspeed_file: the JSON file that takes the place of that group; run_dir_time: the patterns
-    of `${now:...}` in `run_dir`.
+    of `${now:...}` in `run_dir`; copied: the run whose values a program has taken to another directory.
     """
 
     command: str
@@ -52,6 +52,7 @@ class Origin(NamedTuple):
     chosen: Chosen | None = None
     deepspeed_file: Path | None = None
     run_dir_time: str = ""
+    copied: Path | None = None
 
 
 def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:

@@ -31,20 +31,25 @@ def compose_edited(
     draft = source.draft if source else Draft(origin, is_constructed=True)
     initial = source.values if source else origin.merged.values
     edits = dict(_edits(config, initial))
+    # LoraConfig(enabled=False, r=8) looks like LoraConfig(r=8), so only its own switch counts.
+    has_new_lora = source is None or "lora" in config.assignments
+    if has_new_lora and getattr(getattr(config, "lora", None), "enabled", None) is True:
+        edits["lora.enabled"] = True
     layers = [*draft.origin.merged.layers, Layer.of(edits, Source.PYTHON)._replace(is_derived=False)]
     edited = Merged(stage, layers).checked[0]
     if continued_run(edited) and edited.ppo.continue_from != initial["ppo"]["continue_from"]:
         raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))
     resumed = resumed_run(edited, None) if resumes else stored_run
-    if source and not resumed and edited.resume != "redo":  # a new run keeps the values that the program has seen
-        shown = {key: option_in(initial, key) for key in source.origin.merged.options_from(Source.STORED)}
-        layers.insert(-1, Layer.of(shown, Source.STORED))
+    copied = source.resumed if source and not resumed and edited.resume != "redo" else None
+    if source and copied:  # a new run keeps the values that the program has seen
+        shown = {key: option_in(initial, key) for key in source.origin.merged.options_from(Source.STORED, Source.RULE)}
+        layers.insert(-1, Layer.of(shown, Source.INHERITED))
     line = f"{draft.origin.line}  # from Python, which may have set other options"
-    origin = draft.origin._replace(merged=Merged(stage, layers), line=line)
-    # LoraConfig(enabled=False, r=8) looks like LoraConfig(r=8), so neither turns LoRA on.
-    is_lenient = draft.is_lenient or source is None or "lora" in config.assignments
-    draft = with_named_runs(draft._replace(origin=origin, is_lenient=is_lenient))
-    return complete(draft, resumed, partial(compose_edited, stage_name, config, source, resumes=False))
+    origin = draft.origin._replace(merged=Merged(stage, layers), line=line, copied=copied)
+    draft = with_named_runs(draft._replace(origin=origin, is_lenient=has_new_lora))
+    composed = complete(draft, resumed, partial(compose_edited, stage_name, config, source, resumes=False))
+    # An edit in place that repeats a stored value looks like an omitted one.
+    return composed._replace(omitted=None) if source and source.resumed else composed
 
 
 def _edits(section: Any, initial: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

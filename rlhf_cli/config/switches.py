@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 from typing import Any, NamedTuple
 
 from rlhf_cli.config.choices import Origin
@@ -11,6 +12,7 @@ from rlhf_cli.config.layers import Layer, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.options.schema.options import Unread
 from rlhf_cli.options.schema.reward import PpoRewardConfig, RewardConfig
 from rlhf_cli.options.schema.upgrade import contains
 
@@ -44,8 +46,8 @@ SWITCHES = {
     "logging.mlflow_experiment": Switch("logging.mlflow", "=true"),
     "logging.trackio_project": Switch("logging.trackio", "=true"),
 }
-# Without these, a run would train other weights, or on another loss, than the user has asked for.
-ESSENTIAL = ("lora.", "model.", CLIP_HIGH)
+# Without these, a run would train other weights than the user has asked for.
+ESSENTIAL = ("lora.", "model.")
 # These values ask for nothing, although they are not the default.
 INACTIVE = (("optim.min_warmup_steps", 0), (CLIP_HIGH, None))
 
@@ -61,18 +63,13 @@ def with_lora_on(origin: Origin) -> tuple[Merged, list[str]]:
 
 
 def unread_options(origin: Origin, is_lenient: bool) -> tuple[list[Problem], list[Problem]]:
-    """Return the errors and the warnings about the user's options whose switch is off.
-
-    Args:
-        is_lenient: Only arguments are rejected.
-    """
+    """Return the errors and the warnings about the user's options whose switch is off. See `Draft.is_lenient`."""
     merged = origin.merged
     defaults = Merged(merged.stage, [layer for layer in merged.layers if layer.is_default]).values
     errors: list[Problem] = []
     warnings: list[Problem] = []
-    for key in merged.stage.options:
-        switch = next((switch for start, switch in SWITCHES.items() if key.startswith(start)), None)
-        if switch is None or key == switch.key or not (layer := _own_layer(merged, key)):
+    for key, (start, switch) in product(merged.stage.options, SWITCHES.items()):
+        if not key.startswith(start) or key == switch.key or not (layer := _own_layer(merged, key)):
             continue
         value = option_in(merged.values, key)
         is_default = value == option_in(defaults, key) or (key, value) in INACTIVE
@@ -81,9 +78,12 @@ def unread_options(origin: Origin, is_lenient: bool) -> tuple[list[Problem], lis
             continue
         if key != CLIP_HIGH and _user_decides(origin, switch.key, layer.source):  # an own loss may seem to read it
             continue
-        is_error = layer.source is Source.ARGUMENT or (key.startswith(ESSENTIAL) and not (is_lenient or is_default))
-        problem = Problem(key, f"is only used with {switch.key}{switch.setting}; set that, or remove this option")
-        (errors if is_error else warnings).append(problem)
+        is_essential = key.startswith(ESSENTIAL) or (key == CLIP_HIGH and layer.source is Source.FILE)
+        message = f"is only used with {switch.key}{switch.setting}; set that, or remove this option"
+        if layer.source is Source.ARGUMENT:
+            errors.append(Problem(key, message))
+        else:
+            (errors if is_essential and not (is_lenient or is_default) else warnings).append(Unread(key, message))
     return errors, warnings
 
 

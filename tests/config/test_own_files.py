@@ -104,6 +104,27 @@ def test_a_constructed_section_does_not_turn_lora_on():
         assert (composed.config.lora.enabled, composed.problems, keys(composed.unread)) == (False, [], ["lora.r"])
 
 
+def test_a_program_completes_the_switches_of_its_file():
+    Path("own.yaml").write_text("lora.r: 8\nmodel.trainable.last_layers: 2")
+    config = api.compose("sft", ["conf=own.yaml"])
+    assert keys(compose_edited("sft", config, config._composed).problems) == ["model.trainable.last_layers"]
+    config.model.trainable.mode = "all"
+    config.lora = LoraConfig(enabled=True, r=4)
+    composed = compose_edited("sft", config, config._composed)
+    assert (composed.config.lora.enabled, composed.config.lora.r, composed.problems) == (True, 4, [])
+
+
+@pytest.mark.parametrize("words", ["", "ppo.kl_coef=0.05", "method=grpo"])
+def test_a_program_copies_a_run_and_changes_it(words):
+    started = compose("", f"{LEARNED} {words}", "ppo")
+    start(started)
+    config = api.compose("ppo", ["run_dir=run"])
+    config.run_dir = "other"
+    assert compose_edited("ppo", config, config._composed).values == started.values | {"run_dir": "other"}
+    config.reward.sources = [{"type": "math"}]
+    assert not compose_edited("ppo", config, config._composed).config.reward.normalize
+
+
 def test_a_copy_of_a_config_has_its_own_assignments():
     config = api.compose("sft", ["lora.r=8"])
     other = copy.deepcopy(config)
