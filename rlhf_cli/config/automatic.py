@@ -6,7 +6,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.config.choices import Origin, fixed_for_rules
+from rlhf_cli.config.choices import Origin, recorded_keys
 from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import ModelError
@@ -69,7 +69,8 @@ def _choose_again(config: Any, earlier: Chosen, fixed: set[str], run_dir: Path) 
         # The rule no longer applies, so the schema's defaults would replace the values of the parent or of GRPO.
         unchosen = {key: value for key, value in unchosen.items() if key not in PPO_STEPS.options}
     config = collect(type(config), with_options(to_dict(config), unchosen))[0]
-    return _choose(config, fixed | fixed_for_rules(run_dir), earlier.is_grpo, stored_lines(run_dir))
+    fixed = fixed | recorded_keys(run_dir, "automatic.set_options")
+    return _choose(config, fixed, earlier.is_grpo, stored_lines(run_dir))
 
 
 def _choose_for_branch(

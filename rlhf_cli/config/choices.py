@@ -16,6 +16,7 @@ from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.recipes import find_recipe, group_config, options
+from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES, Chosen
 from rlhf_cli.options.automatic.table import composed_inputs
@@ -64,7 +65,9 @@ def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
         fixed = (composed_inputs(merged.stage.stage) & merged.stage.options.keys()) - merged.options_in(Source.RULE)
         automatic = origin.chosen and origin.chosen.to_json() | {"set_options": sorted(fixed)}
         rest = {"given": sorted(given), "time": origin.time and origin.time.isoformat(), "automatic": automatic}
-        write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest, "files": _from_files(origin)})
+        typed = [key for key, layer in merged.winners.items() if layer.source is Source.ARGUMENT]
+        rest |= {"files": _from_files(origin), "entries": [key for key in typed if list_of(merged.stage, key)]}
+        write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest})
     elif recorded := _read_choices(run_dir):
         replaced = ["deepspeed"] if origin.deepspeed_file else []
         if "files" not in recorded or _names_same_files(origin, recorded):
@@ -86,8 +89,16 @@ def _from_files(origin: Origin) -> dict[str, list[str]]:
 
 
 def _names_same_files(origin: Origin, recorded: Mapping[str, Any]) -> bool:
-    """Return whether a command has every argument that named a file of the user's, whatever its name is now."""
-    return "files" in recorded and {*recorded["files"]["arguments"]} <= {*origin.file_arguments}
+    """Return whether a command names the user's files again. One without their inputs only adds to the run."""
+    files = recorded.get("files")
+    if files is None or not {*files["arguments"]} <= {*origin.file_arguments}:
+        return False
+    inputs = required_options(origin.merged.stage).intersection(files["keys"])
+    return not inputs or bool(inputs & origin.merged.options_in(*USER))
+
+
+def required_options(stage: StageInfo) -> set[str]:
+    return {problem.key for problem in Merged(stage, []).checked[2]}
 
 
 def edited_in_files(origin: Origin, run_dir: Path) -> set[str]:
@@ -113,9 +124,9 @@ def omitted_options(origin: Origin, run_dir: Path) -> set[str]:
     return _options_of(origin.merged.stage, recorded.get("given", []), recorded["groups"].keys() - origin.groups)
 
 
-def fixed_for_rules(run_dir: Path) -> set[str]:
-    """Return the options that were not left to the rules when a run started."""
-    return set(option_in(_read_choices(run_dir), "automatic.set_options") or ())
+def recorded_keys(run_dir: Path, name: str) -> set[str]:
+    """Return the `entries` of lists that a run's arguments set, or the `automatic.set_options` that no rule chose."""
+    return set(option_in(_read_choices(run_dir), name) or ())
 
 
 def started_at(run_dir: Path) -> datetime | None:

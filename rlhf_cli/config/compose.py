@@ -197,7 +197,8 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
     """Add the layers of a branch's parent, of the rules and of the resumed run, and check the result."""
     requested = draft.origin.merged
     parent = continued_run(requested.checked[0])
-    is_lenient = draft.is_lenient or _is_old(requested.checked[0], resumed)
+    is_branch = bool(option_in(requested.values, "ppo.continue_from"))  # which trains the same weights as its parent
+    is_lenient = draft.is_lenient or is_branch or _is_old(requested.checked[0], resumed)
     merged, notes = (requested, []) if is_lenient else with_lora_on(draft.origin)
     without_lag = without_recipe_lag(merged.values, merged.own_values)
     origin = draft.origin._replace(merged=merged.with_options(merged.differences(without_lag), Source.SHIPPED))

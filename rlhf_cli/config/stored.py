@@ -15,7 +15,8 @@ from typing import Any
 
 from rlhf_cli.compat.old_choices import possibly_chosen
 from rlhf_cli.compat.old_merge import with_old_entries
-from rlhf_cli.config.choices import Origin, edited_in_files, newly_chosen, omitted_options
+from rlhf_cli.config import choices
+from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.layers import Layer, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.search_path import ConfigFile
@@ -23,10 +24,10 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.options.automatic.composed import read_chosen
 from rlhf_cli.options.automatic.table import composed_inputs
 from rlhf_cli.options.schema import LaunchConfig, flatten, public
-from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.options.schema.edits import option_in, value_at
 from rlhf_cli.options.schema.effects import neutral_options
 from rlhf_cli.options.schema.options import is_unset
-from rlhf_cli.options.schema.upgrade import reset_unread
+from rlhf_cli.options.schema.upgrade import contains, reset_unread
 from rlhf_cli.store.layout import RUN_CONFIG
 from rlhf_cli.store.manifest import has_result
 from rlhf_cli.store.runs.stored_run import StoredRun
@@ -65,12 +66,13 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
     is_complete = fresh.values["resume"] == "redo" and not is_branch
     dropped = {*PER_START} if is_branch else _dropped(origin, run_dir, stored, is_complete)
     usable = {key: value for key, value in fresh.differences(stored).items() if key not in dropped}
-    chosen = newly_chosen(origin, run_dir, stored, is_complete, is_branch)
+    chosen = choices.newly_chosen(origin, run_dir, stored, is_complete, is_branch)
     layer = Layer.of({key: value for key, value in usable.items() if key not in chosen}, source)
     merged = Merged(stage, [layer._replace(file=ConfigFile(run_dir / RUN_CONFIG)), *fresh.layers])
     if not (is_complete or is_branch):  # `auto` stands for the choice that the run has made
         automatic = [key for key in usable if is_unset(stage.options[key], option_in(merged.values, key))]
         merged = merged.with_options({key: usable[key] for key in automatic if not key.endswith(PLANNED)}, source)
+        merged = _with_omitted_entries(merged, run_dir, stored)
     values = with_old_entries(merged.values, fresh.own_values, run_dir, stored, is_branch)
     values = reset_unread(stage.config, values, fresh.own_values)
     notes = _kept_settings(run_dir, values, fresh, stored if is_branch else None)
@@ -82,17 +84,28 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
 def omitted_arguments(origin: Origin, resumed: Merged, run_dir: Path) -> str | None:
     """Return a warning if a command that could start a run has lost an argument that affects the stored result."""
     config, _, unmet = origin.merged.checked
-    omitted = omitted_options(origin, run_dir) - {*neutral_options(config)}
+    omitted = choices.omitted_options(origin, run_dir) - {*neutral_options(config)}
     kept = {key: value for key, value in origin.merged.differences(resumed.values).items() if key in omitted}
-    if unmet or config.resume == "redo" or not kept:
+    lacks_inputs = any(problem.key in choices.required_options(resumed.stage) for problem in unmet)
+    if lacks_inputs or config.resume == "redo" or not kept:
         return None
     advice = "add resume=redo to run the command as it is now"
-    return f"{run_dir} keeps {_listed(kept, resumed)}, which this command no longer sets; {advice}"
+    return f"{run_dir} keeps {_listed(kept, resumed)} from an earlier command; {advice}"
+
+
+def _with_omitted_entries(merged: Merged, run_dir: Path, stored: dict[str, Any]) -> Merged:
+    """Restore a file's list if it only lacks earlier arguments such as reward.sources.0.weight=2."""
+    omitted = [
+        key for key in choices.recorded_keys(run_dir, "entries") if not contains(merged.own_values, key.split("."))
+    ]
+    edited = merged.with_options({key: value_at(stored, key.split(".")) for key in omitted}, Source.STORED)
+    restored = merged.differences(stored).keys() - edited.differences(stored)
+    return merged.with_options({key: option_in(stored, key) for key in restored}, Source.STORED)
 
 
 def _dropped(origin: Origin, run_dir: Path, stored: dict[str, Any], is_complete: bool) -> set[str]:
     """Return the options that have the command's value even if it leaves them to a default or a rule."""
-    dropped = {*PER_START, *edited_in_files(origin, run_dir)}
+    dropped = {*PER_START, *choices.edited_in_files(origin, run_dir)}
     if is_complete or dropped & composed_inputs(stored["stage"]):
         earlier = read_chosen(run_dir)
         now = origin.chosen.replaced if origin.chosen else {}

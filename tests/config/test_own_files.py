@@ -218,6 +218,28 @@ def test_an_omitted_argument_keeps_its_value(word, key, warns, notice_handler):
     assert [key in each.message and "resume=redo" in each.message for each in notice_handler.notices] == [True] * warns
 
 
+def test_an_omitted_argument_keeps_its_entry_of_a_files_list():
+    text = "reward.sources: [{path: org/rm}]"
+    start(compose(text, "reward.sources.0.weight=2", "ppo"))
+    resumed = compose(text, stage="ppo")
+    assert (resumed.config.reward.sources[0].weight, "reward.sources" in resumed.omitted) == (2, True)
+    assert compose(text, "resume=redo", "ppo").config.reward.sources[0].weight == 1
+
+
+def test_a_file_without_the_inputs_only_adds_to_a_run():
+    Path("own.yaml").write_text("model.path: org/model\ndata: {path: rows.jsonl, limit: 8}")
+    Path("more.yaml").write_text("train.epochs: 2")
+    start(compose_stage("sft", ["conf=own.yaml", "run_dir=run"]))
+    extended = compose_stage("sft", ["conf=more.yaml", "run_dir=run"])
+    assert (extended.config.data.limit, extended.config.train.epochs, extended.is_valid) == (8, 2, True)
+
+
+def test_a_branch_trains_the_same_weights_as_its_parent():
+    start_with_0_8("lora.r: 8", LEARNED, "ppo")
+    branch = compose("lora.r: 8", "ppo.continue_from=run run_dir=branch", "ppo")
+    assert (branch.config.lora.enabled, branch.problems, keys(branch.unread)) == (False, [], ["lora.r"])
+
+
 def test_a_list_replaces_the_stored_one_and_an_index_edits_it(monkeypatch):
     monkeypatch.setenv("WEIGHT", "2")
     start(compose("", "reward.sources=[{path:org/a},{path:org/b,weight:0}]", "ppo"))
