@@ -31,7 +31,7 @@ def layers_of_files(
 
     def choose(group: str, choice: str, presets: list[Layer]) -> None:
         if group not in typed:
-            layers[:] = [*(earlier for earlier in layers if earlier.group != group), *presets]
+            layers[:] = [*(earlier for earlier in layers if not _is_preset_of(group, earlier)), *presets]
             files.choices[group] = choice
             files.own_choices[group] = choice
 
@@ -47,6 +47,11 @@ def layers_of_files(
         else:
             layers.append(layer)
     return [_applicable(stage, layer, files) for layer in layers]
+
+
+def _is_preset_of(group: str, layer: Layer) -> bool:
+    """Hydra names no group for a preset that has a defaults list, nor for the files of that list."""
+    return layer.group == group or (layer.file is not None and layer.package == layer.file.path.parent.name == group)
 
 
 def _preset(stage: StageInfo, search: SearchPath, layer: Layer, group: str, listed: Sequence[StageInfo]) -> list[Layer]:

@@ -60,6 +60,7 @@ def keys(problems):
         ("lora: {r: 8, enabled: false}", "", False),
         ("lora: {r: 8}", "lora=none", False),
         ("lora: {r: 8}", "~lora", False),
+        ("vars: {peft: {r: 8}}\nlora: ${vars.peft}", "~lora", False),
         ("lora: {r: 8}", "~lora.r", False),
         ("", "lora.r=8 lora=none", False),
         ("lora: {r: 8}\nstages: {sft: {lora: none}}", "", False),
@@ -159,6 +160,7 @@ def test_a_line_chooses_a_preset_of_the_users():
     Path("optim").mkdir()
     Path("optim/fast.yaml").write_text("defaults: [llama2]\nlr: 0.5")
     assert compose("optim: fast").values == compose("", "optim=llama2 optim.lr=0.5").values
+    assert compose("defaults: [{optim: fast}]\noptim: constant").values == compose("", "optim=constant").values
 
 
 @pytest.mark.parametrize("stage", ["dpo", "ppo"])
