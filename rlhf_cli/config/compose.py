@@ -21,10 +21,9 @@ from rlhf_cli.config.choices import Origin, started_at
 from rlhf_cli.config.deepspeed_file import changes_since
 from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import misplaced_value
-from rlhf_cli.config.layers import BY_STAGE, USER, VARS, Source, listed_stages, split_unknown, unknown_options
+from rlhf_cli.config.layers import BY_STAGE, USER, VARS, Source, split_unknown, unknown_options
 from rlhf_cli.config.merge import Merged
-from rlhf_cli.config.owners import misplaced
-from rlhf_cli.config.request import Request, merge_with_defaults, read_request
+from rlhf_cli.config.request import Draft, merge_with_defaults, read_request
 from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import omitted_arguments, over_run
@@ -33,30 +32,11 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.block import as_arguments
 from rlhf_cli.options.automatic.composed import PlannedCommand, read_chosen
 from rlhf_cli.options.automatic.table import composed_options
-from rlhf_cli.options.schema import STAGES, RlConfig, StageInfo, to_dict
+from rlhf_cli.options.schema import STAGES, RlConfig, to_dict
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.upgrade import reset_unread
 from rlhf_cli.store.policies import with_sweep_runs
 from rlhf_cli.store.runs.stored_run import StoredRun
-
-
-class Draft(NamedTuple):
-    """What a command asks for, before the rules and a stored run fill in the rest.
-
-    Attributes:
-        ignored: Warnings about skipped arguments, and about the settings of a DeepSpeed file that are not applied.
-        stale: Problems with the files of `reward.run`, which matter only if the stage has work to do.
-        is_lenient: LoRA's options do not turn it on, and only arguments are rejected if nothing reads them.
-        is_constructed: A program has built the whole config, so no rule applies to it.
-    """
-
-    origin: Origin
-    problems: Sequence[Problem] = ()
-    notes: Sequence[str] = ()
-    ignored: Sequence[str] = ()
-    stale: Sequence[Problem] = ()
-    is_lenient: bool = False
-    is_constructed: bool = False
 
 
 class Composed(NamedTuple):
@@ -145,41 +125,25 @@ def compose_stage(
     """
     stage = STAGES[stage_name]
     now = now or datetime.now()
-    request = read_request(stage, words)
-    draft, is_readable = _draft(stage, request, now, chain)
+    request = read_request(stage, words, chain)
+    draft = merge_with_defaults(stage, request, now)
     config = draft.origin.merged.checked[0]
     resumed = resumed_run(config, run_dir) if resumes else stored_run
+    is_old = _is_old(config, resumed)
+    if is_old or (resumed and draft.origin.time):
+        started = started_at(resumed) if resumed else None
+        draft = merge_with_defaults(stage, read_request(stage, words, chain, is_old), started or now)
+    if draft.origin.merged.values["run_dir"] != config.run_dir:  # it keeps today's time
+        merged = draft.origin.merged.with_options({"run_dir": config.run_dir})
+        draft = draft._replace(origin=draft.origin._replace(merged=merged))
+    fresh = partial(compose_stage, stage_name, list(words), run_dir, now=now, resumes=False, chain=chain)
     try:
-        is_old = _is_old(config, resumed)
-        if is_old:
-            request = read_request(stage, words, is_old, in_chain=bool(chain))
-        if is_old or (resumed and draft.origin.time):
-            draft, is_readable = _draft(stage, request, (started_at(resumed) if resumed else None) or now, chain)
-        if draft.origin.merged.values["run_dir"] != config.run_dir:
-            merged = draft.origin.merged.with_options({"run_dir": config.run_dir})
-            draft = draft._replace(origin=draft.origin._replace(merged=merged))
-        fresh = partial(compose_stage, stage_name, list(words), run_dir, now=now, resumes=False, chain=chain)
         composed = complete(with_named_runs(draft), resumed, fresh)
     except ConfigError as error:
         raise ConfigError([*draft.problems, *error.problems]) from None
-    if not is_readable:
+    if not draft.is_readable:
         raise ConfigError(composed.problems)
     return composed._replace(recipe=request.name)
-
-
-def _draft(stage: StageInfo, request: Request, now: datetime, chain: Sequence[str]) -> tuple[Draft, bool]:
-    """Merge a request. Also returns whether all of its files were read and all `${...}` resolved."""
-    problems = [*request.words.problems, *request.file_problems]
-    problems += misplaced(stage, request.words.skipped, listed_stages(request.layers), chain)
-    try:
-        resolved, missing = merge_with_defaults(stage, request, now)
-    except ConfigError as error:
-        raise ConfigError(problems + error.problems) from None
-    problems += missing + resolved.merged.spelling.applied(resolved.unresolved)
-    origin = request.origin._replace(merged=resolved.merged, time=resolved.time, run_dir_time=resolved.run_dir_time)
-    skipped = [] if chain else [f"{each.key}: has no effect on {stage.name}" for each in request.words.skipped]
-    draft = Draft(origin, problems, request.notes, (*request.ignored, *skipped))
-    return draft, not (request.file_problems or resolved.unresolved)
 
 
 def with_named_runs(draft: Draft) -> Draft:
@@ -293,6 +257,4 @@ def resumed_run(config: Any, run_dir: Path | None) -> Path | None:
     """The run directory that this config resumes, if any."""
     if run_dir is None and config.run_dir:
         run_dir = Path(config.run_dir).expanduser()
-    return (
-        run_dir if run_dir is not None and config.resume != "never" and StoredRun.open(run_dir).has_progress else None
-    )
+    return run_dir if run_dir and config.resume != "never" and StoredRun.open(run_dir).has_progress else None

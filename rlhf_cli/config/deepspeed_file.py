@@ -70,7 +70,8 @@ def expand_file(
     options = {"deepspeed.name": DeepspeedConfig.FILE, OPTION: translation.json}
     section = Layer.of(options, layers[position].source)._replace(file=file)
     others = section._replace(values=nested(stage.config, translation.options))
-    notes = tuple(_notes(file.path, translation))
+    settings = ", ".join(f"{key}={value}" for key, value in translation.options.items())
+    notes = (f"{file.path} sets {settings}",) if settings else ()
     ignored = tuple(_warnings(file.path, translation))
     return Expanded([*earlier, section, *later, others], file.path, notes, ignored)
 
@@ -156,11 +157,6 @@ def _note_overridden_settings(translation: Translation, own: Mapping[str, Any]) 
     for key, value in flatten(translation.json):
         if not is_same(own_value := own.get(f"{OPTION}.{key}", value), value):
             translation.unapplied[f"{key}={value}"] = f"your own value {own_value} takes precedence"
-
-
-def _notes(path: Path, translation: Translation) -> Iterator[str]:
-    if translation.options:
-        yield f"{path} sets {', '.join(f'{key}={value}' for key, value in translation.options.items())}"
 
 
 def _warnings(path: Path, translation: Translation) -> Iterator[str]:

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.config.choices import Origin
-from rlhf_cli.config.compose import Composed, Draft, complete, continued_run, resumed_run, with_named_runs
+from rlhf_cli.config.compose import Composed, complete, continued_run, resumed_run, with_named_runs
 from rlhf_cli.config.layers import Layer, Source
 from rlhf_cli.config.merge import Merged
+from rlhf_cli.config.request import Draft
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import STAGES, to_dict
 from rlhf_cli.options.schema.edits import option_in

@@ -27,7 +27,7 @@ class Resolved(NamedTuple):
     """The layers of one stage, without `vars`, `stages` and `${...}`.
 
     Attributes:
-        merged: Its texts remember the environment variables that they come from (FromEnv).
+        merged: Its strings remember the environment variables that they come from (FromEnv).
         unresolved: Problems with `${...}`; those values are dropped.
         time: That of `${now:...}`, if a value has it.
         run_dir_time: Its patterns in `run_dir`.

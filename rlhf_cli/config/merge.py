@@ -90,7 +90,7 @@ class Merged:
         return Spelling(self.stage, tuple(key for layer in self.layers if layer.is_own for key in layer.spelled))
 
     def place(self, key: str) -> str | None:
-        """FILE:LINE if the value stands in a file."""
+        """FILE:LINE if the value comes from a file."""
         layer = self.layer(key)
         return layer.place(key, aliased(self.stage, key)) if layer and layer.file else None
 

@@ -15,10 +15,10 @@ from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
-from rlhf_cli.config.interpolation import Resolved, resolve
+from rlhf_cli.config.interpolation import resolve
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, Source, is_same, listed_stages
 from rlhf_cli.config.merge import Merged
-from rlhf_cli.config.owners import option_owners, owners_of, with_owners_named
+from rlhf_cli.config.owners import misplaced, option_owners, owners_of, with_owners_named
 from rlhf_cli.config.presets import layers_of_files
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
@@ -35,6 +35,27 @@ CONF = "conf="
 CONFIG_DIR = "--config-dir="
 
 
+class Draft(NamedTuple):
+    """What a command asks for, before the rules and a stored run fill in the rest.
+
+    Attributes:
+        ignored: Warnings about skipped arguments, and about the settings of a DeepSpeed file that are not applied.
+        stale: Problems with the files of `reward.run`, which matter only if the stage has work to do.
+        is_readable: All of its files were read, and all `${...}` resolved.
+        is_lenient: LoRA's options do not turn it on, and only arguments are rejected if nothing reads them.
+        is_constructed: A program has built the whole config, so no rule applies to it.
+    """
+
+    origin: Origin
+    problems: Sequence[Problem] = ()
+    notes: Sequence[str] = ()
+    ignored: Sequence[str] = ()
+    stale: Sequence[Problem] = ()
+    is_readable: bool = True
+    is_lenient: bool = False
+    is_constructed: bool = False
+
+
 class Request(NamedTuple):
     """A command line with its files.
 
@@ -42,20 +63,16 @@ class Request(NamedTuple):
         name: Of the file of conf=, for the run directory.
         directories: The search path.
         layers: Of the files, the shared arguments and the stage's arguments, with `${...}`.
-        file_problems: With files that cannot be found or read. Their values are missing from `layers`.
         hydra: The values of `${hydra:KEY}`.
-        ignored: Warnings about the settings of a DeepSpeed file that are not applied.
+        draft: Still without the layers.
     """
 
     name: str | None
     words: Words
     directories: list[Path]
     layers: list[Layer]
-    file_problems: list[Problem]
     hydra: dict[str, str]
-    origin: Origin
-    notes: list[str]
-    ignored: tuple[str, ...]
+    draft: Draft
 
 
 class Root(NamedTuple):
@@ -79,6 +96,9 @@ def _read_root(stage: StageInfo, arguments: list[str]) -> Root:
     named = [Path(word.removeprefix(CONFIG_DIR)).expanduser() for word in arguments if word.startswith(CONFIG_DIR)]
     search = SearchPath(named)
     problems = [Problem("--config-dir", f"no such directory: {path}") for path in named if not path.is_dir()]
+    if len(confs) > 1:
+        advice = "name one recipe, whose defaults list can include others"
+        problems.append(Problem("conf", f"is given {len(confs)} times; {advice}"))
     root = "the command line"
     primary = None
     is_frozen = False
@@ -100,52 +120,38 @@ def _read_root(stage: StageInfo, arguments: list[str]) -> Root:
     return Root(root, primary, primary if is_frozen else None, search, problems)
 
 
-def _read_words(stage: StageInfo, arguments: list[str], search: SearchPath, listed: Sequence[StageInfo]) -> Words:
-    overrides = [word for word in arguments if not word.startswith((CONF, CONFIG_DIR))]
-    words = parse_words(stage, overrides, search, listed)
-    if (num_confs := sum(word.startswith(CONF) for word in arguments)) > 1:
-        advice = "name one recipe, whose defaults list can include others"
-        words.problems.append(Problem("conf", f"is given {num_confs} times; {advice}"))
-    return words
-
-
 def _hydra_values(stage: StageInfo, name: str | None, files: DefaultsList, words: Words) -> dict[str, str]:
     values = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}
     choices = files.choices | {skipped.key: skipped.choice for skipped in words.skipped if skipped.choice}
     return values | {f"runtime.choices.{group}": option for group, option in choices.items()}
 
 
-def _shell_line(stage: StageInfo, arguments: list[str]) -> str:
-    return shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)])
-
-
-def read_request(stage: StageInfo, arguments: list[str], is_old: bool = False, in_chain: bool = False) -> Request:
+def read_request(stage: StageInfo, arguments: list[str], chain: Sequence[str] = (), is_old: bool = False) -> Request:
     """Raises ConfigError, with all problems so far, if Hydra rejects a defaults list.
 
     Args:
-        is_old: Use the precedence of compat/old_merge.py, which depends on `in_chain`.
+        is_old: Use the precedence of compat/old_merge.py.
     """
-    request = _read_request(stage, arguments, (), is_old, in_chain)
+    request = _read_request(stage, arguments, (), chain, is_old)
     listed = listed_stages(request.layers)  # which the arguments can change, by choosing other files
     owners = (owners_of(word, listed) for word in arguments)
     if stage in listed and any(stages and stage not in stages for stages in owners):
-        return _read_request(stage, arguments, listed, is_old, in_chain)
+        return _read_request(stage, arguments, listed, chain, is_old)
     return request
 
 
 def _read_request(
-    stage: StageInfo, arguments: list[str], others: Sequence[StageInfo], is_old: bool, in_chain: bool
+    stage: StageInfo, arguments: list[str], others: Sequence[StageInfo], chain: Sequence[str], is_old: bool
 ) -> Request:
     """Read a command line, and skip the arguments that only `others` have."""
     root, primary, frozen, search, problems = _read_root(stage, arguments)
-    words = _read_words(stage, arguments, search, others)
-    if in_chain or not is_old:
+    words = parse_words(stage, [word for word in arguments if not word.startswith((CONF, CONFIG_DIR))], search, others)
+    if chain or not is_old:
         words.groups.sort(key=lambda word: word in words.stage_groups)
         words.layers.sort(key=lambda layer: layer.is_for_stage)
     typed = {word.get_key_element().lstrip("+~") for word in words.groups}
-    name = None
-    if primary:
-        name = primary.path.parent.name if frozen else primary.path.stem
+    repeated = frozen.path.parent if frozen else None
+    name = repeated.name if repeated else _stem(primary)
     try:
         files = defaults_list(stage, search, root, words.groups, frozen is not None)
         layers = layers_of_files(stage, search, files, typed, blends=is_old)
@@ -165,17 +171,24 @@ def _read_request(
     origin = Origin(
         command=stage.name,
         merged=Merged(stage, []),
-        recipe=recipe.path.stem if recipe else None,
+        recipe=_stem(recipe),
         groups=files.own_choices,
         typed_groups=typed,
         file_arguments=_file_arguments(None if frozen else primary, typed, search, files),
-        line=_shell_line(stage, arguments),
-        repeated=frozen.path.parent if frozen else None,
+        line=shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)]),
+        repeated=repeated,
         deepspeed_file=expanded.path,
     )
     problems += search.problems
-    notes = [f"{path} hides the shipped preset" for path in search.hiding_files()] + list(expanded.notes)
-    return Request(name, words, search.directories, expanded.layers, problems, hydra, origin, notes, expanded.ignored)
+    notes = [*search.hiding_notes(), *expanded.notes]
+    skipped = [] if chain else [f"{each.key}: has no effect on {stage.name}" for each in words.skipped]
+    found = [*words.problems, *problems, *misplaced(stage, words.skipped, listed, chain)]
+    draft = Draft(origin, found, notes, (*expanded.ignored, *skipped), is_readable=not problems)
+    return Request(name, words, search.directories, expanded.layers, hydra, draft)
+
+
+def _stem(file: ConfigFile | None) -> str | None:
+    return file.path.stem if file else None
 
 
 def _recipe(stage: StageInfo, layers: list[Layer]) -> ConfigFile | None:
@@ -238,28 +251,34 @@ def _with_source(
     return layer._replace(source=Source.SHIPPED) if layer.file is recipe else layer
 
 
-def merge_with_defaults(stage: StageInfo, request: Request, now: datetime) -> tuple[Resolved, list[Problem]]:
-    """Merge a request over the defaults of the release that its `defaults_of` names.
-
-    Returns:
-        Its layers, and the problems with arguments that change or delete what is not there.
-    """
-    layers, problems = _with_deletions(stage, request.layers, request.words)
-    resolved = resolve(stage, layers, request.hydra, now)
-    release = str(resolved.merged.raw.get("defaults_of"))
+def merge_with_defaults(stage: StageInfo, request: Request, now: datetime) -> Draft:
+    """Merge a request over the defaults of the release that its `defaults_of` names."""
+    draft = _merge(stage, request, request.layers, now)
+    release = str(draft.origin.merged.raw.get("defaults_of"))
     if release not in old_defaults.BY_RELEASE:
-        return resolved, problems
+        return draft
     for layer in request.layers:  # a recipe of that release may have named an earlier one
         release = _old_values(layer, old_defaults.BY_RELEASE[release]).get("defaults_of", release)
     old = old_defaults.BY_RELEASE[release]
-    layers, problems = _with_deletions(stage, _with_old_defaults(stage, request.layers, old), request.words)
-    resolved = resolve(stage, layers, request.hydra, now)
-    merged = resolved.merged.with_options({"defaults_of": release})
+    draft = _merge(stage, request, _with_old_defaults(stage, request.layers, old), now)
+    merged = draft.origin.merged.with_options({"defaults_of": release})
     sources = option_in(merged.raw, "reward.sources")
     if old.reward_source and sources and isinstance(sources, list):
         sources = [old.reward_source | entry if isinstance(entry, dict) else entry for entry in sources]
         merged = merged.with_options({"reward.sources": sources})
-    return resolved._replace(merged=merged), problems
+    return draft._replace(origin=draft.origin._replace(merged=merged))
+
+
+def _merge(stage: StageInfo, request: Request, layers: Iterable[Layer], now: datetime) -> Draft:
+    draft = request.draft
+    layers, missing = _with_deletions(stage, layers, request.words)
+    try:
+        merged, unresolved, time, run_dir_time = resolve(stage, layers, request.hydra, now)
+    except ConfigError as error:
+        raise ConfigError([*draft.problems, *error.problems]) from None
+    origin = draft.origin._replace(merged=merged, time=time, run_dir_time=run_dir_time)
+    problems = [*draft.problems, *missing, *merged.spelling.applied(unresolved)]
+    return draft._replace(origin=origin, problems=problems, is_readable=draft.is_readable and not unresolved)
 
 
 def _with_deletions(stage: StageInfo, layers: Iterable[Layer], words: Words) -> tuple[list[Layer], list[Problem]]:

@@ -118,11 +118,12 @@ class SearchPath(Repository):
         path = self.find(name)
         return path is not None and ConfigFile(path).is_shipped
 
-    def hiding_files(self) -> list[Path]:
-        """The user's files that were read in place of a shipped preset."""
+    def hiding_notes(self) -> list[str]:
+        """Name the user's files that were read in place of a shipped preset."""
         own = {name: file.path for name, file in self.files.items() if file.text and not file.is_shipped}
         presets = (name for name in own if is_shipped_group(name.rpartition("/")[0]))
-        return [own[name] for name in presets if (self.directories[-1] / f"{name}.yaml").is_file()]
+        hidden = [name for name in presets if (self.directories[-1] / f"{name}.yaml").is_file()]
+        return [f"{own[name]} hides the shipped preset" for name in hidden]
 
     def own_options(self, group: str) -> list[str]:
         """The choices of a group in the user's directories."""

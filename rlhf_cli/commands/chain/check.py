@@ -126,8 +126,8 @@ def _reward_from(stage_name: str, words: list[str], earlier: Sequence[Link]) -> 
     stage = STAGES[stage_name]
     if "reward.run" not in stage.options:
         return None
-    resolved, _ = merge_with_defaults(stage, read_request(stage, words), datetime.now())
-    named = dict(flatten(resolved.merged.raw)).get("reward.run")
+    draft = merge_with_defaults(stage, read_request(stage, words), datetime.now())
+    named = dict(flatten(draft.origin.merged.raw)).get("reward.run")
     return next((other.stage for other in earlier if named and is_within(str(named), [other.run_dir])), None)
 
 
