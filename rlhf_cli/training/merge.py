@@ -23,13 +23,14 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.reward_formats import with_trained_format
 from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.templates import Template, resolve_template
+from rlhf_cli.data.trained_format import TRAINED_ON
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import auto_class, is_classifier
 from rlhf_cli.models.heads.foreign_head import adapter_head_settings, head_tensors, model_head, set_head_settings
 from rlhf_cli.models.heads.pooled_head import is_pooled, pooled_features
 from rlhf_cli.models.heads.reward_head import label_names, load_reward_model, read_reward_config
-from rlhf_cli.models.heads.score_token import find_score_token, store_score_token
+from rlhf_cli.models.heads.score_token import find_score_token, store_score_token, trained_on
 from rlhf_cli.models.layout.sequence_shard import Columns
 from rlhf_cli.models.load import DTYPES, is_dequantizable, load_policy, read_config
 from rlhf_cli.models.lora import adapted_names, load_adapter
@@ -335,6 +336,8 @@ def keep_input_format(inputs: MergeInputs, config: PretrainedConfig, template: T
         adapter = Artifact(str(inputs.adapter), str(inputs.adapter), inputs.manifest, is_adapter=True)
         token = find_score_token(adapter, config, tokenizer)
         store_score_token(config, token)
+        if not inputs.manifest and (format := trained_on(adapter)):
+            setattr(config, TRAINED_ON, format)
     if inputs.manifest and template is not None:  # earlier releases saved the template without BOS or the scored token
         tokenizer.chat_template = saved_template(template, tokenizer, token)
 

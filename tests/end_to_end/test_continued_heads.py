@@ -92,7 +92,7 @@ def test_a_model_of_plain_text_keeps_its_scores_outside_its_run(form, project):
     rm = project.run("rm", f"model.path={base}", *["lora=r16"] * (form != "full"))
     copy = shutil.copytree(rm / "model", project.folder / "copy")
     if form == "adapter":
-        assert json.loads((copy / "head_config.json").read_text()) == {"score_token": "rlhf"}
+        assert json.loads((copy / "head_config.json").read_text())["score_token"] == "rlhf"
     else:
         (copy / "head_config.json").unlink(missing_ok=True)  # as before release 0.7.0
     copies = [copy]

@@ -98,3 +98,9 @@ def test_models_that_are_made_from_an_earlier_one_state_its_format(project):
         expected = model(torch.tensor([make_tokenizer(VARIANT).encode("whyso<eos>")])).logits.item()
         assert chat_scores(model, copy, [("why", "so")]) == pytest.approx([expected])
         assert inputs_of(copy, [QUESTION]) == ["whyso<eos>"]
+
+
+def test_a_copied_adapter_and_its_merge_keep_the_format(project):
+    copy = shutil.copytree(train(project, "prompts", "lora=r16") / "model", project.folder / "copy")
+    for path in (copy, project.convert("merge-lora", "merged", f"merge.adapter={copy}")):
+        assert inputs_of(path, [PLAIN]) == [RENDERED.format("why", "so<eos>")]

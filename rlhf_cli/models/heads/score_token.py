@@ -21,6 +21,7 @@ from rlhf_cli.common.files import CARD_MARK, read_object
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.score_token import OWN_TEMPLATE, OWN_TOKEN, SKIPS_PAD, TOKEN, Rule, ScoreToken
 from rlhf_cli.data.render.templates import DIALOGUE, named_template
+from rlhf_cli.data.trained_format import TRAINED_ON
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.reward_head import continues_head, read_reward_config
@@ -99,3 +100,9 @@ def store_score_token(config: PretrainedConfig, token: ScoreToken) -> None:
     vars(config).update(token.settings)
     if token.pad_id is not None:
         config.get_text_config().pad_token_id = token.pad_id
+
+
+def trained_on(found: Artifact) -> str | None:
+    """Return the format of a reward model's training rows, if its run or its own files have recorded it."""
+    settings = read_object(Path(found.path) / HEAD_CONFIG) if found.is_adapter else found.settings
+    return found.info.get(TRAINED_ON) or settings.get(TRAINED_ON)

@@ -14,7 +14,7 @@ from rlhf_cli.compat.reward_formats import with_trained_format
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken
 from rlhf_cli.data.render.templates import Template, resolve_template
-from rlhf_cli.data.trained_format import TRAINED_ON, turn_marks
+from rlhf_cli.data.trained_format import turn_marks
 from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import is_causal
@@ -22,7 +22,7 @@ from rlhf_cli.models.classes import CLASSIFIER, is_classifier
 from rlhf_cli.models.heads.reward_head import (
     label_names,
 )
-from rlhf_cli.models.heads.score_token import find_score_token, read_scoring_config
+from rlhf_cli.models.heads.score_token import find_score_token, read_scoring_config, trained_on
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.tokenizer import tokenizer_of
@@ -99,7 +99,7 @@ def _describe_input(
     config: RewardSourceConfig, found: Artifact, architecture: PretrainedConfig, tokenizer: Any, template: Template
 ) -> str:
     sees = f"template {template.name}" if config.sees == "dialogue" else "sees the response alone"
-    if found.info.get(TRAINED_ON) == "text":
+    if trained_on(found) == "text":
         sees += ", trained on plain text"
     if config.show_reasoning is False:
         sees += ", without reasoning"
@@ -117,7 +117,7 @@ def score_token_of(config: RewardSourceConfig, info: RewardModelInfo) -> ScoreTo
 
 def expected_marks(config: RewardSourceConfig, info: RewardModelInfo) -> set[str]:
     """The `turn_marks` of a source that reads every prompt as a conversation, as in its training; else none."""
-    is_chat_model = info.found.info.get(TRAINED_ON) == "conversations" and config.sees == "dialogue"
+    is_chat_model = trained_on(info.found) == "conversations" and config.sees == "dialogue"
     return turn_marks(info.template, info.tokenizer) if is_chat_model else set()
 
 

@@ -14,6 +14,7 @@ from transformers import PretrainedConfig
 from rlhf_cli.common.files import check_space
 from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.score_token import SKIPS_PAD, TOKEN
+from rlhf_cli.data.trained_format import TRAINED_ON
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.foreign_head import SCALE
 from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, ScoreScale, score_scale, set_score_scale, with_scaled_head
@@ -55,6 +56,8 @@ class ModelWriter:
             set_score_scale(config, scale._replace(shift=scale.shift * reward[HEAD_FACTOR]))
         if self.base is not None:
             head = self._adapter_head(score_scale(config))
+            if reward and TRAINED_ON in reward:
+                head[TRAINED_ON] = reward[TRAINED_ON]
             # An absolute path is found from anywhere; a hub id stays one.
             base = str(Path(self.base).resolve()) if os.path.isdir(self.base) else self.base
             has_settings = processor is not None and (self.bundle.has_images or processor.adapter is not None)
