@@ -104,3 +104,12 @@ def test_a_copied_adapter_and_its_merge_keep_the_format(project):
     copy = shutil.copytree(train(project, "prompts", "lora=r16") / "model", project.folder / "copy")
     for path in (copy, project.convert("merge-lora", "merged", f"merge.adapter={copy}")):
         assert inputs_of(path, [PLAIN]) == [RENDERED.format("why", "so<eos>")]
+
+
+def test_a_text_model_keeps_its_bases_template_for_conversations(project):
+    run_dir = train(project, "text")
+    chat = [RENDERED.format("why", "so<eos>")]
+    assert inputs_of(run_dir, [QUESTION], template="tokenizer") == chat
+    copy = shutil.copytree(run_dir / "model", project.folder / "copy")
+    assert inputs_of(train(project, "prompts", f"model.path={run_dir}", name="chat"), [QUESTION]) == chat
+    assert inputs_of(train(project, "text", f"model.path={copy}", name="text"), [QUESTION]) == ["whyso<eos>"]

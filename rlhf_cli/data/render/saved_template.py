@@ -6,8 +6,8 @@ from typing import Any
 
 from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS, Template, without_bos
 from rlhf_cli.data.render.renderer import ANSWER, ASKED, renderer_for
-from rlhf_cli.data.render.score_token import ScoreToken, tokenize_scored
-from rlhf_cli.data.render.templates import DIALOGUE
+from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken, tokenize_scored
+from rlhf_cli.data.render.templates import DIALOGUE, UNUSED
 from rlhf_cli.data.render.tokenize import make_encoder, tokenize_rows
 from rlhf_cli.data.rows import DialogueRow, Message, RowError
 
@@ -26,6 +26,10 @@ def saved_template(template: Template, tokenizer: Any, token: ScoreToken | None 
     bos = "" if is_left_to_processor else bos_statement(template, tokenizer, token)
     if isinstance(saved, str):
         return bos + without_bos(saved)
+    if template.name == "none" and token == OWN_TOKEN:
+        own = tokenizer.chat_template
+        earlier = own if isinstance(own, str) else own.get(UNUSED) or own.get(DIALOGUE) or own.get("default")
+        saved = saved | {UNUSED: earlier} if earlier else saved
     return {name: bos + without_bos(jinja) if name in USED_IN_TRAINING else jinja for name, jinja in saved.items()}
 
 

@@ -18,6 +18,7 @@ __all__ = ["TEMPLATES", "Template"]  # callers import them together with `resolv
 
 SLOWEST_TEXT = 20.0  # seconds to compile a template and render a few short conversations, on a busy machine
 DIALOGUE = "dialogue"  # a reward model's tokenizer keeps the template itself under this name, see scored_templates
+UNUSED = "unused"  # a reward model that was trained without a template keeps its base's under this name
 FILE = "file"  # the name of a template that was read from a file; the run saves it with its tokenizer
 ADVICE = f"set data.template to one of {', '.join(TEMPLATES)}, or to a .jinja file"
 
@@ -62,7 +63,7 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
             )
         template = TEMPLATES.get(name) or _tokenizer_template(tokenizer)._replace(name=name)
     elif choice == "tokenizer":
-        template = _tokenizer_template(tokenizer)
+        template = _tokenizer_template(tokenizer, is_chosen=True)
     else:
         template = named_template(choice)
     template = _split_off_bos(template, tokenizer)
@@ -107,11 +108,11 @@ def describe(template: Template) -> str:
     return f"{template.name} ({', '.join(details)})" if details else template.name
 
 
-def _tokenizer_template(tokenizer: Any) -> Template:
+def _tokenizer_template(tokenizer: Any, is_chosen: bool = False) -> Template:
     named = tokenizer.chat_template
     if not isinstance(named, dict):
         named = {"default": named}
-    jinja = named.get(DIALOGUE) or named.get("default")
+    jinja = (is_chosen and named.get(UNUSED)) or named.get(DIALOGUE) or named.get("default")
     if not jinja:
         raise ModelError(f"data.template=tokenizer: the model's tokenizer has no chat template; {ADVICE}")
     return Template("tokenizer", jinja, tool_use_jinja=named.get("tool_use"))

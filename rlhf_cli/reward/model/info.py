@@ -147,9 +147,9 @@ def check_reads_images(config: RewardSourceConfig, info: RewardModelInfo) -> Non
 
 
 def image_template(config: RewardSourceConfig, info: RewardModelInfo) -> Template:
-    return resolve_model_template(
-        config.template, info.found.manifest, info.tokenizer, info.processor, expects_images=True
-    )
+    is_text_only = config.template == "auto" and info.template.name == "none" and trained_on(info.found) == "text"
+    choice = "tokenizer" if is_text_only else config.template  # plain text has no place for an image
+    return resolve_model_template(choice, info.found.manifest, info.tokenizer, info.processor, expects_images=True)
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from rlhf_cli.data.trained_format import MOSTLY, Format, rendered_fraction, turn
 from rlhf_cli.models.heads.reward_head import continues_head
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.store.artifacts import find
+from rlhf_cli.training.run.data.first_template import has_unused_template
 
 NUM_SAMPLED = 64
 
@@ -35,6 +36,5 @@ def applied_template(config: SupervisedConfig, data: Any, template: Template, to
         return template
     model = config.model
     has_head = model.init != "scratch" and continues_head(str(model.path), model.revision, model.trust_remote_code)
-    if has_head and with_trained_format(find(str(model.path)), tokenizer).template != "none":
-        return template
-    return TEMPLATES["none"]
+    has_template = has_head and with_trained_format(find(str(model.path)), tokenizer).template != "none"
+    return template if has_template and not has_unused_template(config, tokenizer) else TEMPLATES["none"]

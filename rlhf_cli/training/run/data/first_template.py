@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from rlhf_cli.compat.transcripts import joins_messages
 from rlhf_cli.data.prepare.roles import has_roles
-from rlhf_cli.data.render.templates import TemplateOptions
+from rlhf_cli.data.render.templates import UNUSED, TemplateOptions
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.models.heads.reward_head import continues_head
+from rlhf_cli.models.heads.score_token import trained_on
 from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.store.artifacts import find
@@ -28,6 +30,12 @@ def with_first_template(config: SupervisedConfig, run: Run | None) -> TemplateOp
     else:
         is_needed = from_main(lambda: _needs_template(config, run.run_dir))
     return replace(config.data, template=FIRST_TEMPLATE) if is_needed else config.data
+
+
+def has_unused_template(config: SupervisedConfig, tokenizer: Any) -> bool:
+    """Whether a head that has read only plain text is trained further, and still has its base's template."""
+    is_kept = isinstance(tokenizer.chat_template, dict) and UNUSED in tokenizer.chat_template
+    return is_kept and config.data.template == "auto" and trained_on(find(str(config.model.path))) == "text"
 
 
 def _needs_template(config: SupervisedConfig, run_dir: Path | None) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -58,7 +59,7 @@ from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.training.run.data.applied_template import applied_template
-from rlhf_cli.training.run.data.first_template import with_first_template
+from rlhf_cli.training.run.data.first_template import has_unused_template, with_first_template
 from rlhf_cli.training.run.data.leakage import eval_rows_seen, record_prompts
 from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
@@ -99,6 +100,10 @@ def load_tokenizer_bundle(
     settings = config.model.tokenizer
     if settings.train == "none":
         bundle = pretrained_tokenizer_bundle(config.model, config.data, run, config.HAS_SCORE_HEAD, expects_images)
+        if has_unused_template(config, bundle.tokenizer):
+            return bundle._replace(
+                template=resolve_template(replace(config.data, template="tokenizer"), None, bundle.tokenizer)
+            )
         if bundle.template.name == "none" and (options := with_first_template(config, run)) is not config.data:
             return bundle._replace(template=resolve_template(options, None, bundle.tokenizer))
         return bundle
