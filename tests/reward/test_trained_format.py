@@ -113,3 +113,11 @@ def test_a_text_model_keeps_its_bases_template_for_conversations(project):
     copy = shutil.copytree(run_dir / "model", project.folder / "copy")
     assert inputs_of(train(project, "prompts", f"model.path={run_dir}", name="chat"), [QUESTION]) == chat
     assert inputs_of(train(project, "text", f"model.path={copy}", name="text"), [QUESTION]) == ["whyso<eos>"]
+
+
+def test_a_text_model_reads_tool_calls_as_text(project):
+    call = Message("assistant", "", tool_calls=({"type": "function", "function": {"name": "f", "arguments": {}}},))
+    episode = ScoredText(QUESTION.prompt, "so", steps=(call, Message("tool", "ok")))
+    written = ScoredText("why", '<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call>okso')
+    found, expected = inputs_of(train(project, "text"), [episode, written])
+    assert found == expected

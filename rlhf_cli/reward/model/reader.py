@@ -7,15 +7,17 @@ from dataclasses import replace
 
 from transformers import PreTrainedModel
 
+from rlhf_cli.data.render.builtin_templates import NONE
 from rlhf_cli.data.render.control_tokens import as_spelled, response_escaper
 from rlhf_cli.data.render.score_token import TOKEN
 from rlhf_cli.data.render.tokenize import make_encoder
-from rlhf_cli.data.rows import PROMPT_ROW, half_character
+from rlhf_cli.data.rows import PROMPT_ROW, Message, half_character
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.heads.foreign_head import SCORE_TOKENS
 from rlhf_cli.models.heads.pooled_head import is_pooled
 from rlhf_cli.models.heads.reward_head import reads_last_token
+from rlhf_cli.models.heads.score_token import trained_on
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
@@ -53,6 +55,7 @@ class ModelReader:
         self.info = info
         self.template = info.template
         self.marks = expected_marks(config, info)
+        self.is_text_model = trained_on(info.found) == "text"
         self.max_length = min(info.max_length, _max_positions(model))
         self.is_pooled = is_pooled(model.config)
         self.has_images = False
@@ -108,6 +111,8 @@ class ModelReader:
             text = text.without_reasoning()
         if self.config.images == "ignore":
             text = text.without_images()
+        if self.is_text_model and self.template.jinja == NONE and self.encoder:
+            text = text.with_messages(_with_calls_as_text)
         if reserved:
             text = without_reserved(text, reserved)
         text = self._escaped(text)
@@ -127,6 +132,10 @@ class ModelReader:
         if not is_generated and escaper.is_rendered(text.conversation.messages):
             return text
         return text.with_messages(escaper.message)
+
+
+def _with_calls_as_text(message: Message) -> Message:
+    return message._replace(content=message.text, reasoning=None, tool_calls=()) if message.tool_calls else message
 
 
 def _max_positions(model: PreTrainedModel) -> int:
