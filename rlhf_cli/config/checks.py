@@ -437,12 +437,13 @@ def _why_no_reader(found: Artifact, policy: Artifact, config: schema.RlConfig, r
     """A model beside the policy that reads its tokens needs its tokenizer and template. reason: why it reads them."""
     mismatch, theirs = artifacts.token_mismatch(policy, found), found.template
     ours = policy.template if config.data.template == "auto" else config.data.template
-    # The run compares the text of a tokenizer's template or a template file.
+    # The run compares the text of a tokenizer's template or a template file. A critic may differ in having none.
     is_builtin = {ours, theirs} <= {"hh", "chatml", "chatml_tools", "alpaca", "none"}
+    may_differ = found.kind == "reward" and "none" in (ours, theirs)
     if mismatch:
         wrong = f"has a different tokenizer from the policy {policy.named} ({mismatch})"
         advice = "use a model trained from the policy or from its base model (rlhf sft, rlhf rm)"
-    elif ours and theirs and ours != theirs and is_builtin:
+    elif ours and theirs and ours != theirs and is_builtin and not may_differ:
         wrong = f"was trained with the template {theirs}, and the policy uses {ours} (data.template)"
         advice = f"run `rlhf {found.manifest.get('stage')} data.template={ours}` first"
     else:

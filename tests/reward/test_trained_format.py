@@ -6,11 +6,15 @@ from unittest import mock
 import pytest
 import torch
 
+from rlhf_cli import api
 from rlhf_cli.compat.corrected_rewards import corrections, evaluation_revisions, score_revisions
 from rlhf_cli.data.rows import Message
+from rlhf_cli.launch.job import request_problems
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.plan.rl.sources import find_critic
+from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
 from tests.support.family_runs import run_words
 from tests.support.handoff_models import Variant, chat_scores, load_classifier, make_tokenizer, write_model
 from tests.support.handoff_runs import ROWS, Project
@@ -121,3 +125,15 @@ def test_a_text_model_reads_tool_calls_as_text(project):
     written = ScoredText("why", '<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call>okso')
     found, expected = inputs_of(train(project, "text"), [episode, written])
     assert found == expected
+
+
+def test_a_text_model_can_become_the_critic_of_a_chat_policy(project):
+    run_dir = train(project, "text")
+    words = [f"model.path={project.folder}/base", f"reward.sources=[{{path: {run_dir}}}]", "data.template=chatml"]
+    for critic in ("auto", "reward"):
+        config = api.compose(
+            "ppo", [*words, f"ppo.critic={critic}", "data.max_prompt_length=8", "generation.max_new_tokens=8"]
+        )
+        bundle = pretrained_tokenizer_bundle(config.model, config.data, None)
+        assert "ppo.critic" not in dict(request_problems(config))
+        assert find_critic(config, bundle, config.model.path).path == str(run_dir / "model")

@@ -12,7 +12,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.reward_head import ScoreScale
-from rlhf_cli.models.heads.score_token import read_scoring_config
+from rlhf_cli.models.heads.score_token import read_scoring_config, trained_on
 from rlhf_cli.models.load import meta_model, num_positions
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.models.vision.template import resolve_model_template
@@ -84,10 +84,16 @@ def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, s
 
 
 def token_mismatch(
-    bundle: TokenizerBundle | None, path: str, revision: str | None, trust_remote_code: bool, with_roles: bool = True
+    bundle: TokenizerBundle | None,
+    path: str,
+    revision: str | None,
+    trust_remote_code: bool,
+    with_roles: bool = True,
+    allows_none: bool = False,
 ) -> str | None:
     """What is wrong with tokenizer or template of a model that will read the policy's tokens; None = they are the same,
-    as far as is known: a model without its run does not tell its template. bundle: the policy's, None = not known."""
+    as far as is known: a model without its run does not tell its template. bundle: the policy's, None = not known.
+    allows_none: the templates may differ if one of them is `none`."""
     if bundle is None:
         return None
     try:
@@ -102,7 +108,9 @@ def token_mismatch(
     digests = {tokenizer_digest(each, with_pad=False, with_roles=with_roles) for each in (theirs, bundle.tokenizer)}
     if len(digests) > 1:
         return "has a different tokenizer from the policy"
-    if template.jinja != bundle.template.jinja:
+    if template.jinja != bundle.template.jinja and not (
+        allows_none and "none" in (template.name, bundle.template.name)
+    ):
         ours = bundle.template.name
         return (
             f"was trained with the template {template.name}, but the policy uses {ours}; train it again with"
@@ -204,5 +212,7 @@ def _why_unfit(
         return f"has a context length of {num_positions(architecture)}; a critic reads all {longest} tokens"
     if num_labels != 1:
         return f"has {num_labels} labels; a critic has one score"
-    differs = token_mismatch(bundle, found.path, revision, trust_remote_code)
+    # The rows decide whether a model gets a template, so models of one base can differ in that.
+    allows_none = config.models.critic != "auto" or trained_on(found) == "text"
+    differs = token_mismatch(bundle, found.path, revision, trust_remote_code, allows_none=allows_none)
     return f"{differs}; a critic reads the policy's tokens" if differs else None
