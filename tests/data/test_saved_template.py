@@ -47,6 +47,8 @@ def test_every_reader_of_a_policy_gets_the_prompt_of_training(make, num_bos, nam
         assert (later.jinja, later.stop) == (template.jinja, template.stop)
         assert encode_prompt(encoder, later, MESSAGES[:1]).tolist() == trained
         assert saved_template(later, tokenizer) == tokenizer.chat_template
+        plain = resolve_template(DataConfig(add_special_tokens=False), manifest, tokenizer)
+        assert encode_prompt(encoder, plain, MESSAGES[:1]).tolist() == trained[num_bos:]
 
 
 @pytest.mark.parametrize(("jinja", "adds"), [(OWN, False), ("{{ bos_token }}" + OWN, True)])

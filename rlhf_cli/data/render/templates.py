@@ -79,6 +79,7 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
         arguments = {name: value for name, value in merged.items() if value is not None}  # null removes one
         if options.add_special_tokens is not None:
             add_special_tokens = options.add_special_tokens
+            template = template if add_special_tokens else template._replace(bos_text="")
     if reserved := sorted(arguments.keys() & RESERVED_ARGUMENTS):
         raise ConfigError(Problem("data.chat_template_kwargs", f"{reserved[0]!r} is set by rlhf; remove it"))
     template = template._replace(arguments=arguments or None, add_special_tokens=add_special_tokens)
