@@ -35,3 +35,12 @@ def test_tools_and_calls_are_read_as_they_were_written(kind, storage, tool_colum
     for row, (_, parsed) in zip(rows, parsed_rows(data, open_sources(data, path)), strict=True):
         assert list(parsed.messages[1].tool_calls) == row["messages"][1]["tool_calls"]
         assert dict(parsed.columns) == {"tools": row[tool_column], "info": row["info"]}
+
+
+def test_two_layouts_of_turns_share_a_column(tmp_path):
+    turns = [{"role": "user", "content": "q"}, {"role": "assistant", "content": "a"}]
+    rows = [{"messages": [{"human": "q", "assistant": "a"}]}, {"messages": turns}]
+    data = DataConfig(path=str(tmp_path / "rows.parquet"))
+    datasets.Dataset(pyarrow.Table.from_pylist(rows)).to_parquet(data.path)
+    parsed = [row for _, row in parsed_rows(data, open_sources(data, data.path))]
+    assert [[message.as_dict() for message in row.messages] for row in parsed] == [turns, turns]

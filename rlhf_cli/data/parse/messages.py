@@ -224,8 +224,9 @@ def _entries(item: Any) -> Iterable[Mapping[str, Any]]:
         raise BadMessage("a message that is not an object", f"got {item!r:.60}")
     if "output" in item and item.keys() <= XTUNER_ROLES.keys():
         item = _xtuner_exchange(item)
-    if item and item.keys() <= ROLES.keys():
-        return _exchange_entries(item)
+    exchange = {key: value for key, value in item.items() if value is not None or key in ROLES}  # without padding
+    if exchange and exchange.keys() <= ROLES.keys():
+        return _exchange_entries(exchange)
     item = with_typed_parts(item)
     if isinstance(item.get("content"), list):
         return _split_tool_results(item)
