@@ -1,4 +1,4 @@
-"""Tell the two formats on which a reward model can be trained: conversations in a template, and plain text."""
+"""Distinguish the two formats on which a reward model can be trained: conversations in a template, and plain text."""
 
 from __future__ import annotations
 
