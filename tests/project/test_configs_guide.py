@@ -44,7 +44,7 @@ def test_the_script_trains_five_stages_as_their_files_say(tmp_path, monkeypatch,
     assert lora_ranks == {"sft": None, "rm": 8, "rm_merged": None, "ppo": 16, "raft": None}
     for stage in SIZES:
         assert read_manifest(runs[stage])["seed"] == 7
-        assert read_yaml(runs[stage] / "config.yaml")["deepspeed"]["json"]["zero_optimization"]["stage"] == 3
+        assert read_yaml(runs[stage] / "config.yaml")["deepspeed"]["json"]["zero_optimization"]["stage"] == 2
 
     capfd.readouterr()
     run_script()
