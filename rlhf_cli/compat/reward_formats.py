@@ -16,19 +16,20 @@ from rlhf_cli.data.render.templates import TEMPLATES, resolve_template
 from rlhf_cli.data.trained_format import MOSTLY, TRAINED_ON, Format, rendered_fraction, turn_marks
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG
+from rlhf_cli.models.heads.score_token import trained_on
 from rlhf_cli.store.artifacts import Artifact, find
 from rlhf_cli.store.locate import find_parent
 
 
 def with_trained_format(found: Artifact, tokenizer: Any) -> Artifact:
     """Return a reward model with the manifest that it would get today, as far as its records tell."""
-    if TRAINED_ON in found.info or not found.manifest:
+    if trained_on(found) or not found.manifest:
         return found
     with suppress(RlhfError, OSError, KeyError):  # a record or a parent is gone
         format = _stored_format(found, tokenizer)
         if format is not None:
             template = TEMPLATES["none"].manifest_entries if format == "text" else {}
-            manifest: Any = {**found.manifest, **template, "reward": {**found.info, TRAINED_ON: format}}
+            manifest: Any = {**found.manifest, **template, TRAINED_ON: format}
             return found._replace(manifest=manifest)
     return found
 

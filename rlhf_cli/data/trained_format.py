@@ -9,7 +9,7 @@ from typing import Any, Literal
 from rlhf_cli.data.render.renderer import MARK, renderer_for
 from rlhf_cli.data.render.templates import Template
 
-TRAINED_ON = "trained_on"  # under `reward`, in the manifest and in config.json
+TRAINED_ON = "trained_on"  # in the manifest, and in config.json or an adapter's head_config.json
 MOSTLY = 0.5  # of the texts; a few plain ones may quote a mark
 Format = Literal["conversations", "text"]
 

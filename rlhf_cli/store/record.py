@@ -48,6 +48,7 @@ class Manifest(TypedDict, total=False):
     template: str | None
     template_options: Mapping[str, Any] | None
     template_time: str
+    trained_on: str | None  # of a reward model; see data/trained_format.py
     lengths: dict[str, Any]  # the upper limits; see options/automatic/resolver.py for these four
     derived: dict[str, Any]  # the other automatic values that a resumed run keeps
     automatic: list[dict[str, Any]]  # the lines that the run shows; absent up to release 0.6.0

@@ -128,7 +128,8 @@ def _as_recorded(bundle: TokenizerBundle, manifest: Mapping[str, Any]) -> Tokeni
     """Restore the choices that depend on the run's data, which is not read again."""
     if manifest.get("template") == "none" and bundle.template.name != "none":  # a reward model for plain text
         bundle = bundle._replace(template=TEMPLATES["none"])
-    return bundle._replace(has_images=any(source.get("images") for source in manifest.get("data") or []))
+    has_images = any(source.get("images") for source in manifest.get("data") or [])
+    return bundle._replace(has_images=has_images, trained_on=manifest.get("trained_on"))
 
 
 def _loop_state(path: Path) -> dict[str, Any]:

@@ -336,7 +336,7 @@ def keep_input_format(inputs: MergeInputs, config: PretrainedConfig, template: T
         adapter = Artifact(str(inputs.adapter), str(inputs.adapter), inputs.manifest, is_adapter=True)
         token = find_score_token(adapter, config, tokenizer)
         store_score_token(config, token)
-        if not inputs.manifest and (format := trained_on(adapter)):
+        if format := trained_on(adapter):
             setattr(config, TRAINED_ON, format)
     if inputs.manifest and template is not None:  # earlier releases saved the template without BOS or the scored token
         tokenizer.chat_template = saved_template(template, tokenizer, token)

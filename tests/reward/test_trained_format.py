@@ -13,6 +13,7 @@ from rlhf_cli.launch.job import request_problems
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.checkpoint_models import prepare_checkpoint
 from rlhf_cli.training.plan.rl.sources import find_critic
 from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
 from tests.support.family_runs import run_words
@@ -39,7 +40,6 @@ def run_without_a_format(ranks, **arguments):
     with (
         mock.patch("rlhf_cli.store.runs.manifest.__version__", "0.8.0"),
         mock.patch("rlhf_cli.training.run.data.inputs.TokenizerBundle.as_applied", lambda self, *_: self),
-        mock.patch("rlhf_cli.stages.rm.objective.TRAINED_ON", "unread"),
     ):
         run_words(ranks, **arguments)
 
@@ -137,3 +137,11 @@ def test_a_text_model_can_become_the_critic_of_a_chat_policy(project):
         bundle = pretrained_tokenizer_bundle(config.model, config.data, None)
         assert "ppo.critic" not in dict(request_problems(config))
         assert find_critic(config, bundle, config.model.path).path == str(run_dir / "model")
+
+
+@pytest.mark.slow
+def test_a_checkpoint_that_was_not_evaluated_keeps_the_format(project):
+    step = train(project, "prompts", "train.max_steps=2", "train.save_every=1") / "checkpoints/step_00000001"
+    prepare_checkpoint(str(step))
+    copy = shutil.copytree(step / "model", project.folder / "copy")
+    assert inputs_of(copy, [PLAIN]) == [RENDERED.format("why", "so<eos>")]

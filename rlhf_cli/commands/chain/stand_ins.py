@@ -43,7 +43,6 @@ from rlhf_cli.store.artifacts import find, find_adapter
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
 from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.training.run.automatic import start_dry_run
-from rlhf_cli.training.run.data.applied_template import format_of
 from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.training.run.model.build import model_config, model_start
 from rlhf_cli.training.run.model.start import Start, find_start, policy_config
@@ -74,19 +73,20 @@ def _write_supervised(config: SupervisedConfig, folder: Path) -> dict[str, Any]:
     folder.mkdir(parents=True)
     bundle = load_tokenizer_bundle(config, folder.parent, None)
     labels = ()
-    trained_on = {}
     if config.HAS_SCORE_HEAD:
         data = prepare_rows(config.data, bundle, print)
         bundle = bundle.as_applied(config, data)
         labels = data.labels
-        trained_on = {TRAINED_ON: format_of(data, bundle.template, bundle.tokenizer)}
     architecture = model_config(config, bundle, labels or None)
     if config.has_pooled_head:
         setattr(architecture, POOLED, True)
     start = Start("") if config.model.init == "scratch" else model_start(config)
     writer = ModelWriter(bundle, start.path if config.lora.enabled else None, is_reward_model=config.HAS_SCORE_HEAD)
     entries = _write_trained(config, writer, architecture, start, folder)
-    return entries | {"reward": _score_statistics(labels) | trained_on if config.HAS_SCORE_HEAD else None}
+    return entries | {
+        "reward": _score_statistics(labels) if config.HAS_SCORE_HEAD else None,
+        TRAINED_ON: bundle.trained_on,
+    }
 
 
 @_write_model.register
@@ -118,7 +118,7 @@ def _write_merged(config: MergeLoraConfig, folder: Path) -> dict[str, Any]:
     tokenizer = tokenizer_of(adapter, None, settings.trust_remote_code)
     grow_vocab_size(architecture, len(tokenizer))
     save_without_weights(architecture, folder, tokenizer)
-    inherited = {key: adapter.manifest.get(key) for key in ("template", "template_options", "reward")}
+    inherited = {key: adapter.manifest.get(key) for key in ("template", "template_options", "reward", TRAINED_ON)}
     return inherited | {"output": {"kind": adapter.kind, "task": task, "path": MODEL, "format": "hf"}}
 
 

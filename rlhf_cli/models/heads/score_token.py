@@ -105,4 +105,4 @@ def store_score_token(config: PretrainedConfig, token: ScoreToken) -> None:
 def trained_on(found: Artifact) -> str | None:
     """Return the format of a reward model's training rows, if its run or its own files have recorded it."""
     settings = read_object(Path(found.path) / HEAD_CONFIG) if found.is_adapter else found.settings
-    return found.info.get(TRAINED_ON) or settings.get(TRAINED_ON)
+    return found.manifest.get("trained_on") or settings.get(TRAINED_ON)

@@ -21,7 +21,6 @@ from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import sequence_limit
-from rlhf_cli.data.trained_format import TRAINED_ON
 from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import ConfigError, Problem
@@ -42,7 +41,6 @@ from rlhf_cli.stages.rm.linear import NUM_FOLDS, RowLosses, fit_factor, sample_r
 from rlhf_cli.stages.rm.losses import class_weights, classification_loss, kwise_reward_loss, pairwise_reward_loss
 from rlhf_cli.stages.rm.probes import probe_model, with_probes
 from rlhf_cli.training.plan import supervised
-from rlhf_cli.training.run.data.applied_template import format_of
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.movement import Movement, probe_rows, score_movement
 from rlhf_cli.training.run.session import Run, as_rank
@@ -82,7 +80,6 @@ class RewardModelObjective(Objective):
         self.reader = self._with_sharing(ResponseReader.of(data, config.train, bundle, run), engine)
         self.class_weights = class_weights(data) if config.rm.class_weights == "balanced" else None
         self.max_length = sequence_limit(config.data)
-        self.format = format_of(data, bundle.template, bundle.tokenizer)
         self.probes: dict[str, ProbeResult] = {}
         self.calibrates = config.rm.calibrate and config.keeps_best
         self.factor = 1.0  # of the scores in the latest evaluation
@@ -297,12 +294,8 @@ class RewardModelObjective(Objective):
         settings = self.settings
         loss = self._held_out_loss(source, scores)
         if self.data.kind == "labels":
-            evaluation = evaluate_labels(self.data.labels, source, scores, loss, settings.num_worst)
-        else:
-            kind = self.data.kind
-            evaluation = evaluate_comparisons(kind, source, scores[:, 0], loss, settings.num_worst, settings.reference)
-        evaluation.report["reward"][TRAINED_ON] = self.format
-        return evaluation
+            return evaluate_labels(self.data.labels, source, scores, loss, settings.num_worst)
+        return evaluate_comparisons(self.data.kind, source, scores[:, 0], loss, settings.num_worst, settings.reference)
 
 
 def _training_data(

@@ -72,6 +72,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "measurements": old.get("measurements", {}),
         "template": resumed.get("template"),  # see training/run/data/first_template.py
         "template_options": resumed.get("template_options"),
+        "trained_on": resumed.get("trained_on"),
         "parents": parent_runs,
         "inputs": inputs(config, parent_runs),
         "made_from": as_entry(run_dir, _as_first_read(earlier, records), variable_digests(config)),

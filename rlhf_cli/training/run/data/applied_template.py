@@ -28,11 +28,9 @@ def format_of(data: PreparedComparisons, template: Template, tokenizer: Any) -> 
     return "conversations" if rendered_fraction(texts, turn_marks(template, tokenizer)) >= MOSTLY else "text"
 
 
-def applied_template(config: SupervisedConfig, data: Any, template: Template, tokenizer: Any) -> Template:
+def applied_template(config: SupervisedConfig, format: Format, template: Template, tokenizer: Any) -> Template:
     """Return `none` for a head that has read only plain text, unless the user has chosen a template."""
-    if not config.HAS_SCORE_HEAD or config.data.template != "auto" or template.name == "none":
-        return template
-    if format_of(data, template, tokenizer) == "conversations":
+    if format == "conversations" or config.data.template != "auto" or template.name == "none":
         return template
     model = config.model
     has_head = model.init != "scratch" and continues_head(str(model.path), model.revision, model.trust_remote_code)

@@ -58,7 +58,7 @@ from rlhf_cli.options.schema import (
 from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.store.artifacts import find
-from rlhf_cli.training.run.data.applied_template import applied_template
+from rlhf_cli.training.run.data.applied_template import applied_template, format_of
 from rlhf_cli.training.run.data.first_template import has_unused_template, with_first_template
 from rlhf_cli.training.run.data.leakage import eval_rows_seen, record_prompts
 from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank
@@ -73,7 +73,7 @@ class TokenizerBundle(NamedTuple):
     """A tokenizer and the template of its dialogues. new_tokens: added to a pretrained tokenizer, and to be learnt.
     processor: of images; None for a model that is trained from scratch.
     has_images, image_tokens: of the data, and the most in a row; see `training.images.for_data`.
-    score_token: where `rlhf rm` reads the score."""
+    score_token: where `rlhf rm` reads the score. trained_on: the format of its rows."""
 
     tokenizer: Any
     template: Template
@@ -82,6 +82,7 @@ class TokenizerBundle(NamedTuple):
     has_images: bool = False
     image_tokens: int = 0
     score_token: ScoreToken = OWN_TOKEN
+    trained_on: str | None = None
 
     @property
     def used_processor(self) -> Processor | None:
@@ -90,7 +91,12 @@ class TokenizerBundle(NamedTuple):
 
     def as_applied(self, config: SupervisedConfig, data: Dataset) -> TokenizerBundle:
         """The bundle with the template to record for a model that is trained on this data."""
-        return self._replace(template=applied_template(config, data, self.template, self.tokenizer))
+        if not (config.HAS_SCORE_HEAD and isinstance(data, PreparedComparisons)):
+            return self
+        format = format_of(data, self.template, self.tokenizer)
+        return self._replace(
+            template=applied_template(config, format, self.template, self.tokenizer), trained_on=format
+        )
 
 
 def load_tokenizer_bundle(
@@ -218,7 +224,7 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
     bundle = load_tokenizer_bundle(config, run.run_dir, run)
     data = load_rows(config.data, bundle, run, "data")
     bundle = bundle.as_applied(config, data)
-    run.update_manifest(**bundle.template.manifest_entries, data=data.info)
+    run.update_manifest(**bundle.template.manifest_entries, trained_on=bundle.trained_on, data=data.info)
     if isinstance(data, PreparedComparisons):
         held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
         run.say(f"{data.kind}: {len(data.train)} to train on, {held_out}")

@@ -54,10 +54,9 @@ class ModelWriter:
         if self.is_reward_model and reward and HEAD_FACTOR in reward:
             scale = score_scale(config)
             set_score_scale(config, scale._replace(shift=scale.shift * reward[HEAD_FACTOR]))
+        format = {TRAINED_ON: self.bundle.trained_on} if self.bundle.trained_on else {}
         if self.base is not None:
-            head = self._adapter_head(score_scale(config))
-            if reward and TRAINED_ON in reward:
-                head[TRAINED_ON] = reward[TRAINED_ON]
+            head = self._adapter_head(score_scale(config)) | format
             # An absolute path is found from anywhere; a hub id stays one.
             base = str(Path(self.base).resolve()) if os.path.isdir(self.base) else self.base
             has_settings = processor is not None and (self.bundle.has_images or processor.adapter is not None)
@@ -66,6 +65,7 @@ class ModelWriter:
         weights = with_rows_written(plain, weights)
         generation = getattr(plain, "generation_config", None)  # a critic cannot generate
         store_score_token(config, self.bundle.score_token)
+        config.update(format)
         save_model(config, weights, directory, tokenizer, generation, stop, reward=reward, processor=processor)
 
     def _adapter_head(self, scale: ScoreScale) -> dict[str, Any]:
