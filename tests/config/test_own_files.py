@@ -55,6 +55,7 @@ def keys(problems):
         ("lora: {r: 8}", "", True),
         ("lora: {r: 16}", "", True),
         ("", "lora.alpha=4", True),
+        ("defaults: [{lora: null}]", "lora.r=4", True),
         ("vars: {peft: {r: 8}}\nlora: ${vars.peft}", "", True),
         ("defaults: [recipe/sft/smollm2, _self_]\nlora: {r: 8}", "", True),
         ("lora: {r: 8, enabled: false}", "", False),
