@@ -5,8 +5,10 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from rlhf_cli import api
+from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.launch import job
@@ -155,6 +157,12 @@ def test_a_copy_of_a_config_has_its_own_assignments():
 def test_a_later_layer_replaces_an_earlier_one(text, words, same, chain):
     composed = compose(text, words, chain=chain)
     assert (composed.values, composed.problems) == (compose("", same).values, [])
+
+
+def test_the_runs_of_a_sweep_are_below_a_stages_run_dir(capsys):
+    assert main(["sft", "-m", "stages.sft.run_dir=sweep", "train.seed=1,2", "--cfg", "job"]) == 0
+    directories = [config["run_dir"] for config in yaml.safe_load_all(capsys.readouterr().out)]
+    assert directories == ["sweep/train.seed=1", "sweep/train.seed=2"]
 
 
 def test_a_line_chooses_a_preset_of_the_users():

@@ -84,7 +84,7 @@ def check_chain(stages: Sequence[str], words: list[str], weights_needed: bool = 
 def _plan(stage: str, words: list[str], earlier: Sequence[Link], chain: Sequence[str]) -> Link:
     pending = [other for other in earlier if other.is_pending]
     reward_from = _reward_from(stage, words, pending)
-    composed = compose_stage(stage, [*words, "reward.run=null"] if reward_from else words, chain=chain)
+    composed = compose_stage(stage, [*words, f"stages.{stage}.reward.run=null"] if reward_from else words, chain=chain)
     if composed.problems:
         raise ConfigError(composed.problems)
     if not composed.config.run_dir:

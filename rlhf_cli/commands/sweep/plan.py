@@ -13,6 +13,7 @@ from rlhf_cli.commands.sweep.dirs import name_runs
 from rlhf_cli.commands.sweep.words import Combination, combinations
 from rlhf_cli.common.notices import notify
 from rlhf_cli.config.compose import Composed, compose_stage
+from rlhf_cli.config.owners import key_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.options.schema import STAGES, RlConfig
@@ -73,7 +74,7 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
     directories, records = _directories(stage, runs, bases, default)
     planned = []
     for number, where in sorted(directories.items()):
-        run_words = [*runs[number].words, _run_dir_word(where)]
+        run_words = [*runs[number].words, _run_dir_word(stage, runs[number].words, where)]
         try:
             composed = compose_stage(stage, run_words, where, now=now)
         except ConfigError as error:
@@ -121,9 +122,11 @@ def _literal_base(words: list[str]) -> Path | None:
     return None
 
 
-def _run_dir_word(run_dir: Path) -> str:
+def _run_dir_word(stage: str, words: list[str], run_dir: Path) -> str:
+    of_stage = f"stages.{stage}.run_dir"  # which a shared argument would not override
+    key = of_stage if of_stage in map(key_of, words) else "run_dir"
     text = str(run_dir).replace("${", r"\${")
-    return f"++run_dir={QuotedString(text, Quote.single).with_quotes()}"
+    return f"++{key}={QuotedString(text, Quote.single).with_quotes()}"
 
 
 def _note_equal_runs(runs: list[Run]) -> None:

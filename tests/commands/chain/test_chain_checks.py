@@ -180,6 +180,7 @@ def test_an_evaluation_may_take_its_reward_from_a_stage_that_has_yet_to_run(new_
     assert main(command) == 0
     assert main([*command, "vars.held_out_prompts=data/none.jsonl"]) == 2
     assert main([*command, "stages.evaluate.reward.run=runs/none"]) == 2
+    assert main([*command, "stages.evaluate.reward.run=${stages.raft.run_dir}"]) == 0
 
 
 def test_a_chain_is_rejected_only_if_its_results_cannot_fit_on_this_node(tmp_path):
