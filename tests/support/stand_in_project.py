@@ -197,8 +197,8 @@ CACHED = [
     (files, "parse_yaml", remembering(files.parse_yaml, lambda text, path: text)),
     (yaml, "safe_dump", remembering(yaml.safe_dump, lambda values: values)),
     (stored_run, "upgraded", remembering(stored_run.upgraded, lambda schema, values: values)),
-    (compose, "read_request", remembering(compose.read_request, lambda stage, words: words)),
-    (compose, "merge_with_defaults", remembering(compose.merge_with_defaults, lambda _, request, now: request.words)),
+    (compose, "read_request", remembering(compose.read_request, lambda stage, *arguments: arguments)),
+    (compose, "merge_with_defaults", remembering(compose.merge_with_defaults, lambda _, request, now: id(request))),
 ]
 
 
