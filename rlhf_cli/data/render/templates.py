@@ -55,18 +55,7 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
     choice = options if isinstance(options, str) else options.template
     stored: Mapping[str, Any] = {"template": manifest} if isinstance(manifest, str) else manifest or {}
     stored_name = stored.get("template")
-    if choice == "auto":
-        name = stored_name or ("tokenizer" if tokenizer.chat_template else "none")
-        if name not in (*TEMPLATES, "tokenizer", FILE):
-            raise ModelError(
-                f"the model was trained with the template {name!r}, which this version does not know; {ADVICE}"
-            )
-        template = TEMPLATES.get(name) or _tokenizer_template(tokenizer)._replace(name=name)
-    elif choice == "tokenizer":
-        template = _tokenizer_template(tokenizer, is_chosen=True)
-    else:
-        template = named_template(choice)
-    template = _split_off_bos(template, tokenizer)
+    template = _split_off_bos(_chosen_template(choice, stored_name, tokenizer), tokenizer)
 
     arguments: dict[str, Any] = {}
     add_special_tokens = template.is_builtin or bool(template.bos_text)
@@ -84,6 +73,19 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
         raise ConfigError(Problem("data.chat_template_kwargs", f"{reserved[0]!r} is set by rlhf; remove it"))
     template = template._replace(arguments=arguments or None, add_special_tokens=add_special_tokens)
     return _with_stop(as_trained(template, stored), tokenizer)
+
+
+def _chosen_template(choice: str, stored_name: str | None, tokenizer: Any) -> Template:
+    if choice == "tokenizer":
+        return _tokenizer_template(tokenizer, is_chosen=True)
+    if choice != "auto":
+        return named_template(choice)
+    name = stored_name or ("tokenizer" if tokenizer.chat_template else "none")
+    if name not in (*TEMPLATES, "tokenizer", FILE):
+        raise ModelError(
+            f"the model was trained with the template {name!r}, which this version does not know; {ADVICE}"
+        )
+    return TEMPLATES.get(name) or _tokenizer_template(tokenizer)._replace(name=name)
 
 
 def as_trained(template: Template, manifest: Mapping[str, Any]) -> Template:
