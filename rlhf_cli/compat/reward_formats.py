@@ -41,7 +41,7 @@ def _stored_format(found: Artifact, tokenizer: Any) -> Format | None:
     if not marks:
         return None
     folder = Path(found.path).resolve().parent
-    if manifest.get("stage") != "rm":  # a merge
+    if not manifest.get("data"):  # a merge
         adapter = _earlier_head(folder, manifest)
         return None if adapter is None else _stored_format(adapter, tokenizer)
     options = read_yaml(folder / "config.yaml")["data"]
