@@ -56,7 +56,7 @@ def test_old_names_of_partial_results_count_only_in_an_old_run(tmp_path, is_old)
     assert key != old_key
     (tmp_path / ".parts" / old_key).mkdir(parents=True)
     write_json(tmp_path / "manifest.json", {"started_by": None if is_old else __version__})
-    folder = open_unfinished(Run(None, tmp_path, None, None, None), made_from)
+    folder = open_unfinished(Run(compose_stage("score", []).config, tmp_path, None, None, None), made_from)
     assert folder.name == (old_key if is_old else key)
 
 

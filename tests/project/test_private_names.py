@@ -29,7 +29,7 @@ PERMITTED = {
     "rlhf_cli/compat/moved.py": "sys.modules",
     # Our own, which another file defines.
     "rlhf_cli/api/": "_composed",
-    "rlhf_cli/options/schema/": "_assigned _is_frozen",
+    "rlhf_cli/options/schema/": "_assignments _is_frozen",
 }
 DOCUMENTED = {"_asdict", "_exit", "_field_defaults", "_fields", "_getframe", "_make", "_replace", "_thread"}  # Python's
 PRIVATE = re.compile(r"_[A-Za-z]\w*(?<!__)")
