@@ -23,16 +23,13 @@ from rlhf_cli.config.presets import layers_of_files
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
 from rlhf_cli.config.spelling import canonical
-from rlhf_cli.config.words import Words, parse_words
+from rlhf_cli.config.words import CONF, CONFIG_DIR, Words, parse_words
 from rlhf_cli.errors import ConfigError, Problem, masked, visible
 from rlhf_cli.options.schema import STAGES, StageInfo
 from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at
 from rlhf_cli.options.schema.options import nearest, nested
 from rlhf_cli.options.schema.upgrade import upgraded
 from rlhf_cli.store.layout import RUN_CONFIG, is_run
-
-CONF = "conf="
-CONFIG_DIR = "--config-dir="
 
 
 class Draft(NamedTuple):
@@ -96,9 +93,6 @@ def _read_root(stage: StageInfo, arguments: list[str]) -> Root:
     named = [Path(word.removeprefix(CONFIG_DIR)).expanduser() for word in arguments if word.startswith(CONFIG_DIR)]
     search = SearchPath(named)
     problems = [Problem("--config-dir", f"no such directory: {path}") for path in named if not path.is_dir()]
-    if len(confs) > 1:
-        advice = "name one recipe, whose defaults list can include others"
-        problems.append(Problem("conf", f"is given {len(confs)} times; {advice}"))
     root = "the command line"
     primary = None
     is_frozen = False
@@ -145,7 +139,7 @@ def _read_request(
 ) -> Request:
     """Read a command line, and skip the arguments that only `others` have."""
     root, primary, frozen, search, problems = _read_root(stage, arguments)
-    words = parse_words(stage, [word for word in arguments if not word.startswith((CONF, CONFIG_DIR))], search, others)
+    words = parse_words(stage, arguments, search, others)
     if chain or not is_old:
         words.groups.sort(key=lambda word: word in words.stage_groups)
         words.layers.sort(key=lambda layer: layer.is_for_stage)

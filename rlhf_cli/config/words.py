@@ -28,6 +28,8 @@ from rlhf_cli.options.schema.bare_paths import with_quoted_paths
 from rlhf_cli.options.schema.edits import ABSENT, from_leaves
 from rlhf_cli.options.schema.options import item_class, known_keys, nearest
 
+CONF = "conf="
+CONFIG_DIR = "--config-dir="
 INPUTS = {"model.path", "data.path", "data.eval_path"}
 NODE_OPTIONS = ("launch.nodes", "launch.node_rank")
 ENTRY = re.compile(r"([\w.]+?)\.-?\d+(?:\.(.+))?")  # a list, an index, and a key within that entry
@@ -73,6 +75,10 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
         listed: The stages of the config, if it serves several.
     """
     parsed = Words()
+    if (num_confs := sum(word.startswith(CONF) for word in words)) > 1:
+        advice = "name one recipe, whose defaults list can include others"
+        parsed.problems.append(Problem("conf", f"is given {num_confs} times; {advice}"))
+    words = [word for word in words if not word.startswith((CONF, CONFIG_DIR))]
     given: dict[str, str | None] = dict(word.lstrip("+").partition("=")[::2] for word in words)
     for word in words:
         owners = owners_of(word, listed)
