@@ -67,7 +67,7 @@ LAYOUT = {
     "model__gradient_checkpointing": True,
 }  # fmt: skip
 OTHERS = {"optim__lr": 1.0, "train__seed": 5, "data__columns": {"prompt": "Frage"}, "train__epochs": 0.5}
-REFUSED = """run_dir: .* their values:
+REFUSED = """run_dir: .* restore these options:
   - data.columns.prompt: was None in this run, now 'Frage'
   - optim.lr: was 2e-05 in this run, now 1.0
   - train.epochs: was 1.0 in this run, now 0.5
