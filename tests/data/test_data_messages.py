@@ -40,8 +40,8 @@ CALL = {"type": "function", "function": FUNCTION}
 TOOL = {"type": "function", "function": {"name": "f"}}
 
 
-def parse(values: dict[str, Any]) -> Any:
-    row = normalize_columns(Row(values, "a:1"))
+def parse(values: dict[str, Any], storage: str = "plain") -> Any:
+    row = normalize_columns(Row(values, "a:1", storage=storage))
     return parse_row(row, detect_format(row))
 
 
