@@ -1,7 +1,7 @@
 """Make the tokenizer files of an export give the prompts of training without the run's manifest.
 
 A run's template arguments are recorded in the manifest, which other programs do not read. So they become the first
-statements of the exported template. It is built anew, which also gives BOS to a model that was saved without it.
+statements of the exported template. It is rebuilt, which also gives BOS to a model that was saved without it.
 """
 
 from __future__ import annotations
