@@ -26,6 +26,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn, TextIO, cast
 
+from rlhf_cli.common.children import STOP_SIGNALS, restore_default_handlers
 from rlhf_cli.common.notices import INBOX
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.errors import EXIT_FAILED, RlhfError, RunFailed, message
@@ -35,10 +36,6 @@ STORE_VARIABLE = "RLHF_STORE"
 STOP_PREFIX = ".stop_"  # of the file that asks all ranks to stop; the signal's number follows
 RECORDS = "e*_*.json"  # error_rank_N.json of a FailureReport; end_rank_N.json, end_agent_HOST.json of a ProcessExit
 STOP_POLL_SECONDS = 0.2
-# Schedulers announce a time limit or a preemption with these (sbatch --signal, submitit, LSF).
-WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
-# Each one saves and stops a run. Slurm sends them to every process of a job.
-STOP_SIGNALS = (signal.SIGTERM, *WARNING_SIGNALS)
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))  # disk, quota, ulimit -f
 LOG_HEADER = "===== "  # begins the line with which each start opens its part of a log
@@ -246,8 +243,7 @@ def _bind_forked_children() -> None:
         by_main_thread = threading.current_thread() is threading.main_thread()
 
     def in_child() -> None:
-        for signum in STOP_SIGNALS:
-            signal.signal(signum, signal.SIG_DFL)
+        restore_default_handlers()
         if by_main_thread:
             prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
 

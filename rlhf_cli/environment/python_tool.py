@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.common.files import memory_file
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.node.sandbox import ENVIRONMENT, NAMESPACE_ADVICE, bubblewrap, python_command
@@ -31,9 +32,10 @@ def python_tool(config: ToolConfig) -> Callable[[str], str]:
         with open(memory_file("code"), "w+b") as source:
             source.write(code.encode("utf-8", "replace"))
             source.seek(0)
-            process = subprocess.Popen(
-                command, env=ENVIRONMENT, cwd="/", stdin=source, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-            )
+            with signals_blocked():
+                process = subprocess.Popen(
+                    command, env=ENVIRONMENT, cwd="/", stdin=source, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+                )
         assert process.stdout is not None
         with process:
             try:

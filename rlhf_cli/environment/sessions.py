@@ -13,6 +13,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Any
 
+from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import pinned
 from rlhf_cli.errors import RunFailed
@@ -35,7 +36,7 @@ class ToolServer:
         program = (
             f"import sys, runpy; sys.path = {sys.path!r}; runpy.run_module('{__package__}.worker', None, '__main__')"
         )
-        with theirs:
+        with theirs, signals_blocked():
             self._process = subprocess.Popen(
                 [sys.executable, "-c", program, str(theirs.fileno())],
                 stdin=subprocess.PIPE,

@@ -25,6 +25,7 @@ from multiprocessing.connection import Connection
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from rlhf_cli.common.children import protect_only_this_process, signals_blocked
 from rlhf_cli.common.user_code import code_of, describe_error
 from rlhf_cli.common.user_code.pinned import pin
 from rlhf_cli.compat.cell_uses import row_for
@@ -174,6 +175,14 @@ def _children() -> list[int]:
     return [child.pid for child in psutil.Process().children()]  # much slower
 
 
+def _fork() -> int:
+    with signals_blocked():
+        pid = os.fork()
+        if not pid:
+            protect_only_this_process()
+    return pid
+
+
 def _seed(seed: int) -> None:
     random.seed(seed)
     if "numpy" in sys.modules:  # it imports numpy.random only on first use
@@ -188,6 +197,7 @@ def main() -> None:
     control.set_inheritable(False)
     config, sources = json.load(sys.stdin, object_hook=lambda section: SimpleNamespace(**section))
     pin({path: bytes.fromhex(source) for path, source in sources})
+    protect_only_this_process()
     _adopt_orphans()
     try:
         _seed(0)
@@ -211,7 +221,7 @@ def main() -> None:
                 continue
             os.set_inheritable(descriptors[0], False)
             sys.stdout.flush()
-            episodes[number] = os.fork()
+            episodes[number] = _fork()
             if not episodes[number]:
                 try:
                     control.close()

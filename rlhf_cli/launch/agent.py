@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.children import STOP_SIGNALS
 from rlhf_cli.common.files import memory_file, write_text
 from rlhf_cli.common.messages import tell
 from rlhf_cli.distributed import process
@@ -91,7 +92,7 @@ class StopInput:
     def __init__(self) -> None:
         self.stop_signal = 0
         self.closed = False
-        for signum in process.STOP_SIGNALS:
+        for signum in STOP_SIGNALS:
             signal.signal(signum, self._stop)
         signal.signal(signal.SIGINT, lambda signum, frame: None)  # the launcher's to handle
 
@@ -208,7 +209,7 @@ def start_ranks(job: NodeJob, rendezvous: dict[str, str]) -> dict[int, subproces
         prctl(process.PR_SET_PDEATHSIG, int(signal.SIGKILL))
         if os.getppid() != agent:  # it died before the line above
             os._exit(EXIT_FAILED)
-        for signum in process.STOP_SIGNALS:  # Slurm sends them to every process; until the rank has a handler
+        for signum in STOP_SIGNALS:  # Slurm sends them to every process; until the rank has a handler
             signal.signal(signum, signal.SIG_IGN)
 
     for local_rank in range(job.ranks[job.node]):

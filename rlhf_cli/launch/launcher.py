@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from rlhf_cli.common.children import WARNING_SIGNALS
 from rlhf_cli.common.messages import tell
 from rlhf_cli.distributed import process
 from rlhf_cli.distributed.process import FailureReport, ProcessExit
@@ -248,7 +249,7 @@ def _supervise(
 def _is_repeated(received: list[tuple[int, float]]) -> bool:
     """Whether a second signal asks to quit without saving. A scheduler's warnings and its SIGTERM are one request."""
     is_by_user = any(signum == signal.SIGINT for signum, _ in received[1:])
-    times = [when for signum, when in received if is_by_user or signum not in process.WARNING_SIGNALS]
+    times = [when for signum, when in received if is_by_user or signum not in WARNING_SIGNALS]
     return any(when > times[0] + SAME_SIGNAL_SECONDS for when in times)
 
 

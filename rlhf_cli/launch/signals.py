@@ -6,7 +6,7 @@ import contextlib
 import signal
 from collections.abc import Callable, Iterable, Iterator
 
-from rlhf_cli.distributed.process import STOP_SIGNALS, WARNING_SIGNALS
+from rlhf_cli.common.children import STOP_SIGNALS, WARNING_SIGNALS
 
 COMMAND_SIGNALS = (*STOP_SIGNALS, signal.SIGINT, signal.SIGHUP)
 

@@ -70,6 +70,5 @@ def test_chunks_go_to_other_processes_a_few_at_a_time(monkeypatch):
 
 def test_a_killed_worker_is_an_error(monkeypatch):
     monkeypatch.setattr(workers, "available_cores", lambda: 2)
-    monkeypatch.setattr(workers, "STOP_GRACE_SECONDS", 0)
     with pytest.raises(RunFailed, match="killed"):
         list(workers.map_chunks(lambda _: signal.raise_signal(signal.SIGKILL), iter(range(9)), int, int))

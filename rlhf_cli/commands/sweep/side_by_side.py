@@ -9,12 +9,13 @@ import os
 import select
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.process import BaseProcess
 from typing import NamedTuple, TextIO
 
 from rlhf_cli.commands.sweep.words import PARALLEL
+from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.wrapping import terminal_width, wrap_line
 from rlhf_cli.distributed.process import PR_SET_PDEATHSIG
@@ -94,7 +95,8 @@ def run_side_by_side(tasks: list[Task], num_parallel: int, finished: Callable[[i
         try:
             while running or (waiting and not stop_code):
                 free = [gpu for gpu in all_gpus if not any(gpu in child.gpus for child in running)]
-                with _signals_blocked():  # a child must be in `running` before the next signal is passed on
+                # A child must be in `running` before the next signal is passed on.
+                with signals_blocked(COMMAND_SIGNALS):
                     has_place = waiting and not stop_code and len(running) < num_parallel
                     if has_place and waiting[0][1].resources.num_gpus <= len(free):
                         running.append(_start(*waiting.pop(0), free))
@@ -206,12 +208,3 @@ def _be_child(work: Callable[[], int], environment: dict[str, str], write_ends: 
         sys.exit(work())
     except Exception as error:
         sys.exit(tell_error(error))
-
-
-@contextlib.contextmanager
-def _signals_blocked() -> Iterator[None]:
-    previous = signal.pthread_sigmask(signal.SIG_BLOCK, COMMAND_SIGNALS)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous)

@@ -9,24 +9,23 @@ import multiprocessing
 import os
 import signal
 import sys
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
 from itertools import chain, islice
+from multiprocessing.context import ForkContext, ForkProcess
 from pathlib import Path
 from typing import Any, TypeVar
 
+from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.errors import RunFailed
 
 MAX_WORKERS = 16  # the process that reads the files cannot feed more
 MIN_CHUNKS = 4  # fewer are not worth starting processes for
 CHUNKS_PER_WORKER = 3  # in flight, so that no worker waits for the reader
 MAX_SIZE_IN_FLIGHT = 1 << 28  # matters only for chunks that hold a whole large document
-# A scheduler's stop signal ends the workers first. The job should then end as stopped, not as failed.
-STOP_GRACE_SECONDS = 2.0
 GC_THRESHOLD = 20_000  # allocations between collections; the default of 700 scans each chunk many times
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
@@ -76,6 +75,20 @@ def map_chunks(
         raise failures[0]
 
 
+class _Worker(ForkProcess):
+    def start(self) -> None:
+        with signals_blocked():
+            super().start()
+
+    def terminate(self) -> None:
+        """A pool that has lost a worker ends the others with this, and SIGTERM is blocked."""
+        self.kill()
+
+
+class _WorkerContext(ForkContext):
+    Process = _Worker
+
+
 def _map_in_workers(
     function: Callable[[Any], Result],
     chunks: Iterator[Chunk],
@@ -83,7 +96,7 @@ def _map_in_workers(
     size: Callable[[Chunk], int],
     workers: int,
 ) -> Iterator[tuple[Chunk, Result]]:
-    pool = ProcessPoolExecutor(workers, multiprocessing.get_context("fork"), _start_worker, (function,))
+    pool = ProcessPoolExecutor(workers, _WorkerContext(), _start_worker, (function,))
     pending: deque[tuple[Chunk, int, Future[Result]]] = deque()
     try:
         for chunk in chunks:
@@ -94,7 +107,6 @@ def _map_in_workers(
         for done, _, future in pending:
             yield done, future.result()
     except BrokenProcessPool as error:
-        time.sleep(STOP_GRACE_SECONDS)
         raise RunFailed(
             "a tokenizing process was killed, probably for lack of memory; lower data.max_row_mb, or use fewer cores"
             " with taskset"

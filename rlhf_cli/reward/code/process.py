@@ -14,6 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.node.sandbox import ENVIRONMENT
 from rlhf_cli.reward.code.sandboxed.host import FAILED, HEADER, READY, TIMEOUT
 
@@ -108,7 +109,10 @@ def start_sandbox(command: list[str], is_isolated: bool, idle_seconds: float) ->
     with nullcontext("/") if is_isolated else TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         pipe = subprocess.PIPE
         try:
-            process = subprocess.Popen(command, env=ENVIRONMENT, cwd=directory, stdin=pipe, stdout=pipe, stderr=pipe)
+            with signals_blocked():
+                process = subprocess.Popen(
+                    command, env=ENVIRONMENT, cwd=directory, stdin=pipe, stdout=pipe, stderr=pipe
+                )
         except OSError as error:
             raise SandboxFailure(str(error)) from error
         with process:

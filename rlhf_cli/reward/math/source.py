@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
+from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig
@@ -109,10 +110,12 @@ class MathSource:
     def _process(self) -> subprocess.Popen[str]:
         # Without the working directory on its path, where a file of the user's could hide a module.
         program = "import sys; sys.path = [entry for entry in sys.path if entry]\n" + PROCESS.read_text("utf-8")
-        return subprocess.Popen(
-            [sys.executable, "-c", program, str(self.time_limit), str(TOLERANCE)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            env=os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},  # threads count against its memory
-        )
+        env = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}  # threads count against its memory
+        with signals_blocked():
+            return subprocess.Popen(
+                [sys.executable, "-c", program, str(self.time_limit), str(TOLERANCE)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+                env=env,
+            )

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import psutil
 import torch
 
+from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.distributed.ranks import PHASE, VLLM, Ranks, gather_objects, launch_timeout
 from rlhf_cli.errors import EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed
 from rlhf_cli.models.memory.errors import FAILED_ALLOCATION, NO_ROOM_FOR_KV_CACHE
@@ -88,12 +89,13 @@ class VllmProcess:
         if not server_ends:
             return
         descriptors = [end.fileno() for end in server_ends]
-        self._process = subprocess.Popen(
-            [python, "-I", SERVER, ",".join(map(str, descriptors)), str(os.getpid())],
-            pass_fds=descriptors,
-            env=_environment(python, ranks, group) | settings,
-            stdin=subprocess.DEVNULL,
-        )
+        with signals_blocked():
+            self._process = subprocess.Popen(
+                [python, "-I", SERVER, ",".join(map(str, descriptors)), str(os.getpid())],
+                pass_fds=descriptors,
+                env=_environment(python, ranks, group) | settings,
+                stdin=subprocess.DEVNULL,
+            )
         for end in server_ends:
             end.close()
         if self._has_workers:

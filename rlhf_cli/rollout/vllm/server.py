@@ -35,6 +35,7 @@ import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from multiprocessing import resource_tracker
 from typing import Any
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -393,11 +394,19 @@ def pack_cpu_experts(model: Any) -> None:
             kernel.fused_experts.process_weights_after_loading(module)
 
 
+def keep_sigterm_blocked() -> None:
+    """Start multiprocessing's resource tracker before vLLM spawns workers: older Pythons then unblock SIGTERM."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    resource_tracker.ensure_running()
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
 def main() -> None:
     parent = int(sys.argv[2])
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
     if os.getppid() != parent:  # it has died already
         return
+    keep_sigterm_blocked()
     server = Server([int(descriptor) for descriptor in sys.argv[1].split(",")])
     try:
         server.serve()
