@@ -47,6 +47,8 @@ ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|
 
 FailureKind = Literal["user", "crash", "interrupted", "restart"]
 
+_received_signals: set[int] = set()  # by this rank itself, rather than by its launcher
+
 
 # --- a rank
 
@@ -57,6 +59,19 @@ class StopRequested(Exception):
 
 class RestartRequested(RunFailed):
     """A rank has failed in a way that the job's next start can avoid, so the agents start all ranks again."""
+
+
+@contextlib.contextmanager
+def discarded_after_signal() -> Iterator[None]:
+    """Raise StopRequested in place of the body's result or error, if this rank has received a stop signal.
+
+    Slurm's signal also kills the subprocesses of the user's code, which may report that as a wrong answer.
+    """
+    try:
+        yield
+    finally:
+        if _received_signals:
+            raise StopRequested
 
 
 class StopListener:
@@ -84,9 +99,14 @@ class StopListener:
     def _watch(self) -> None:
         while not (signum := requested_stop(self._run_dir)):
             time.sleep(STOP_POLL_SECONDS)
+        self.requested = signum
+        self.exit_if_stopped_early()
+
+    def exit_if_stopped_early(self) -> None:
+        """End the process if it was asked to stop before its loop started."""
         with self._lock:
-            self.requested = signum
-            if self._in_loop:
+            signum = self.requested
+            if self._in_loop or not signum:
                 return
             exit_code = 128 + signum
             text = f"stopped by {signal.Signals(signum).name} before the first step; there is nothing to save"
@@ -112,16 +132,20 @@ def start_rank(run_dir: Path) -> RankProcess:
 
     Call it once, before any heavy import.
     """
+    rank = int(os.environ["RANK"])
+    world_size = int(os.environ["WORLD_SIZE"])
+    watch = StopListener(run_dir, rank)
 
     def stop(signum: int, frame: object) -> None:
         with contextlib.suppress(OSError):  # a full disk
             if not has_failed(run_dir):  # after a failure, the signal is the scheduler's cleanup
                 request_stop(run_dir, signal.SIGTERM)
+                watch.requested = watch.requested or int(signal.SIGTERM)
+                _received_signals.add(signum)
 
     _bind_forked_children()
     for signum in STOP_SIGNALS:
         signal.signal(signum, stop)
-    rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     # The agent gives rank 0 the user's terminal, or a pipe towards it, as descriptor 0, where rich asks for its width.
     terminal = cast(TextIO, Terminal(0, sys.stdout)) if rank == 0 else sys.stdout
     _redirect_output(rank_log(run_dir, rank))
@@ -130,7 +154,6 @@ def start_rank(run_dir: Path) -> RankProcess:
         f" process {os.getpid()} on {socket.gethostname()}"
     )
     _set_up_logging()
-    watch = StopListener(run_dir, rank)
     watch.start()
     return RankProcess(rank, world_size, terminal, watch)
 

@@ -20,6 +20,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.sample import Response, Sample
+from rlhf_cli.distributed.process import discarded_after_signal
 from rlhf_cli.environment.agent.episode import AgentEpisode, AgentSetup
 from rlhf_cli.environment.agent.starts import StartCheck
 from rlhf_cli.environment.agent.terms import Terms
@@ -189,6 +190,7 @@ class Episodes:
         for episode in self.active.values():
             episode.session.close()
 
+    @discarded_after_signal()
     def _join(self) -> dict[int, Sample]:
         """Start episodes where there is room, continue those whose tools have answered, and submit their turns."""
         samples: dict[int, Sample] = {}

@@ -44,6 +44,7 @@ def main(argv: list[str]) -> int:
         config = from_file(stage.config, path)
         _imported(stage.module).run(config, path.parent, process)
     except BaseException as error:  # whatever it is, the launcher has to show it
+        process.watch.exit_if_stopped_early()  # the signal may have killed a program that the rank waited for
         end_rank(report_failure(path.parent, error))
     from rlhf_cli.reporting.trackers.delivery import abandoned
 

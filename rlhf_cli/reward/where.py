@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ import numpy as np
 from rlhf_cli.data.parse.cells import read_cell
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import original_row
+from rlhf_cli.distributed.process import discarded_after_signal
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.options.schema.where import conditions
 from rlhf_cli.reward.columns import find_reference
@@ -34,7 +36,8 @@ def score_applicable(
 ) -> list[float]:
     """Call a source's `score` with the texts that it applies to, even if there are none. The others get NaN."""
     kept = [index for index, text in enumerate(texts) if applies(config, text)]
-    scores = dict(zip(kept, score([texts[index] for index in kept], progress), strict=True))
+    with nullcontext() if config.is_model else discarded_after_signal():  # sharded models need every rank
+        scores = dict(zip(kept, score([texts[index] for index in kept], progress), strict=True))
     if len(kept) < len(texts):
         progress(len(texts) - len(kept))
     return [scores.get(index, math.nan) for index in range(len(texts))]
