@@ -26,6 +26,7 @@ from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Pro
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
+from rlhf_cli.launch.resume_command import has_timed_run_dir, tell_how_to_resume
 from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema import LaunchConfig
@@ -57,7 +58,11 @@ def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
     words: the command line after the stage. run_dir: overrides the config's (sweeps).
     Raises ConfigError when the request is wrong; nothing was started then.
     """
-    return run_composed(compose_stage(stage, words, run_dir), run_dir)
+    composed = compose_stage(stage, words, run_dir)
+    outcome = run_composed(composed, run_dir)
+    timed_dir = outcome.run_dir if has_timed_run_dir(composed) else None
+    tell_how_to_resume(stage, words, timed_dir, composed.config.resume, outcome.exit_code)
+    return outcome
 
 
 def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:

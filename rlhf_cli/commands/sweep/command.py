@@ -31,9 +31,11 @@ from rlhf_cli.errors import (
 )
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
+from rlhf_cli.launch.resume_command import tell_how_to_resume
 from rlhf_cli.node.gpus import gpu_names
 from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.policies import SWEEP_NAMES
 from rlhf_cli.store.record import Manifest
 
 
@@ -62,9 +64,14 @@ def run_sweep(stage: str, words: list[str]) -> int:
         stop_code = run_side_by_side(tasks, at_a_time, finished)
     else:
         stop_code = _run_in_sequence(plan, finished)
-    if stop_code:
-        return stop_code
-    rows = [results[index] for index in sorted(results)]
+    exit_code = stop_code or _summarize(plan, [results[index] for index in sorted(results)])
+    timed_dir = plan.table.parent if plan.is_timed else None
+    if timed_dir is None or timed_dir / SWEEP_NAMES in plan.records:  # else no single run_dir names all runs
+        tell_how_to_resume(stage, ["-m", *words], timed_dir, plan.runs[0].composed.config.resume, exit_code)
+    return exit_code
+
+
+def _summarize(plan: Plan, rows: list[dict[str, Any]]) -> int:
     width = terminal_width(sys.stderr)
     for line in summary(rows, plan.table.parent, width):  # each a message, whose length has a limit
         tell(line)

@@ -16,6 +16,7 @@ from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.owners import key_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch.places import require_common_run_dir
+from rlhf_cli.launch.resume_command import has_timed_run_dir
 from rlhf_cli.options.schema import STAGES, RlConfig
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.policies import SWEEP_NAMES, SWEEP_TABLE
@@ -42,6 +43,7 @@ class Plan(NamedTuple):
         table: The file for the results.
         records: The files of `sweep_dirs` to write before the first run, with their content.
         has_run_dir: Whether the config of every run names a directory.
+        is_timed: Whether the same command would choose other directories next time.
     """
 
     labels: list[str]
@@ -50,6 +52,7 @@ class Plan(NamedTuple):
     table: Path
     records: dict[Path, dict[str, str]]
     has_run_dir: bool
+    is_timed: bool
 
     def title(self, run: Run) -> str:
         return f"sweep {run.number}/{len(self.labels)}: {run.label}"
@@ -62,6 +65,7 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
     now = datetime.now()  # one time for ${now:...} in all runs, as in Hydra
     default = default_run_dir(stage, "sweep")
     bases: dict[int, Path] = {}
+    is_timed = False
     for number, run in runs.items():
         try:
             composed = compose_stage(stage, run.words, now=now, resumes=False)
@@ -70,6 +74,7 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
         except ConfigError as error:
             problems[number] = error.problems
         else:
+            is_timed |= has_timed_run_dir(composed)
             bases[number] = _literal_base(run.words) or (Path(named).expanduser() if named else default)
     directories, records = _directories(stage, runs, bases, default)
     planned = []
@@ -88,7 +93,7 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
     first = next(iter(bases.values()), default)
     table = (first if len(set(bases.values())) == 1 else first.parent) / SWEEP_TABLE
     labels = [run.label for run in runs.values()]
-    return Plan(labels, planned, problems, table, records, default not in bases.values())
+    return Plan(labels, planned, problems, table, records, default not in bases.values(), is_timed)
 
 
 def _directories(

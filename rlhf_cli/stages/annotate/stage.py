@@ -74,8 +74,6 @@ def run(config: AnnotateConfig, run_dir: Path, process: RankProcess) -> None:
         display.say(line)
     display.say(f"{run_dir / COMPARISONS}, {run_dir / ANNOTATION}")
     status: Status = "complete" if study.is_complete else "interrupted"
-    if not study.is_complete:
-        display.say("run the same command to resume")
     metrics: dict[str, Any] = {name: annotation[name] for name in ("judgements", "comparisons")}
     output = {"kind": "comparisons", "task": None, "path": COMPARISONS, "format": "jsonl"}
     update_manifest(run_dir, status=status, metrics=metrics, output=output)

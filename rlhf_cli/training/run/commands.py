@@ -34,7 +34,7 @@ def next_commands(config: StageConfig, run_dir: Path, manifest: Mapping[str, Any
     merges = []
     if output["kind"] == "adapter":
         merged = run_dir.resolve() if run_dir.name in ("", "..") else run_dir
-        merges.append(["merge-lora", f"merge.adapter={_value(place)}", f"run_dir={_value(f'{merged}_merged')}"])
+        merges.append(["merge-lora", f"merge.adapter={as_value(place)}", f"run_dir={as_value(f'{merged}_merged')}"])
     if output["task"] == "sequence_classification":
         labels = (manifest.get("reward") or {}).get("labels") or [None]
         # Only the user knows which label a policy should maximize.
@@ -52,7 +52,7 @@ def _after_policy(config: StageConfig, place: str) -> list[list[str]]:
     if not isinstance(config, SupervisedConfig | RlConfig):
         return []
     if isinstance(config, SupervisedConfig) and not config.HAS_REFERENCE:
-        return [["rm", f"model.path={_value(place)}", "data.path=PAIRS.jsonl"]]
+        return [["rm", f"model.path={as_value(place)}", "data.path=PAIRS.jsonl"]]
     baseline = str(config.model.path)
     reward = [_as_reward("REWARD_MODEL", None)]
     if isinstance(config, RlConfig):
@@ -60,14 +60,14 @@ def _after_policy(config: StageConfig, place: str) -> list[list[str]]:
         if any(source.mode == "rank" for source in config.reward.sources):
             reward = ["evaluate.judge.url=URL", "evaluate.judge.model=MODEL"]
         elif config.selection is not None and config.reward.sources:
-            reward = [f"reward.run={_value(place)}"]
+            reward = [f"reward.run={as_value(place)}"]
     return [["evaluate", f"evaluate.policies={_list([baseline, place])}", PROMPTS, *reward]]
 
 
 def _as_reward(place: str, label: str | None) -> str:
-    source = f"path: {_value(place)}"
+    source = f"path: {as_value(place)}"
     if label is not None:
-        source = f"type: classifier, {source}, label: {_value(label)}"
+        source = f"type: classifier, {source}, label: {as_value(label)}"
     return f"reward.sources=[{{{source}}}]"
 
 
@@ -75,21 +75,21 @@ def _own_data(config: SupervisedConfig) -> list[str]:
     """The overrides that read the data of a run."""
     data = config.data
     paths = data.eval_path or data.path or []
-    arguments = [f"data.path={_value(paths) if isinstance(paths, str) else _list(paths)}"]
+    arguments = [f"data.path={as_value(paths) if isinstance(paths, str) else _list(paths)}"]
     split = (data.eval_path and data.eval_split) or data.split
     if split != "train":
-        arguments.append(f"data.split={_value(split)}")
+        arguments.append(f"data.split={as_value(split)}")
     if data.format != "auto":
         arguments.append(f"data.format={data.format}")
-    arguments += [f"data.columns.{role}={_value(name)}" for role, name in data.columns.items() if role != "weight"]
+    arguments += [f"data.columns.{role}={as_value(name)}" for role, name in data.columns.items() if role != "weight"]
     return arguments
 
 
 def _list(texts: list[str]) -> str:
-    return f"[{','.join(map(_value, texts))}]"
+    return f"[{','.join(map(as_value, texts))}]"
 
 
-def _value(text: str) -> str:
+def as_value(text: str) -> str:
     """A string in Hydra's override grammar."""
     if PLAIN.fullmatch(text) and not NOT_TEXT.fullmatch(text):
         return text

@@ -244,7 +244,7 @@ class Run(Generic[ConfigT]):
 
     def interrupted(self, done: str) -> dict[str, float]:
         """End an interrupted run whose progress is saved. `done` describes it, such as "step 12"."""
-        self.say(f"interrupted after {done}; run the same command to resume")
+        self.say(f"interrupted after {done}")
         self.close(status="interrupted")
         return {}
 
