@@ -7,7 +7,7 @@ a deleted line from an omitted argument.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,7 +38,8 @@ class Origin(NamedTuple):
     the arguments that name the user's files; time: that of `${now:...}`, if a value has it; line: the command for a
     shell, without secrets; repeated: the run whose config.yaml is its conf=; chosen: the automatic values that the
     config has already; deepspeed_file: the JSON file that takes the place of that group; run_dir_time: the patterns
-    of `${now:...}` in `run_dir`; copied: the run whose values a program has taken to another directory.
+    of `${now:...}` in `run_dir`; copied: the run whose values a program has taken to another directory;
+    words: those of `line`, or of the chain that the stage is part of.
     """
 
     command: str
@@ -54,12 +55,14 @@ class Origin(NamedTuple):
     deepspeed_file: Path | None = None
     run_dir_time: str = ""
     copied: Path | None = None
+    words: Sequence[str] = ()
 
 
 def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
     """Remember the recipe and groups of a run, to tell a changed recipe file from the choice of another recipe."""
     merged = origin.merged
     given = merged.options_in(Source.REPEATED, *USER)
+    last = {"last_command": {"stage": origin.command, "words": origin.words} if origin.words else None}
     if is_new:
         choices = {"command": origin.command, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
         fixed = (composed_inputs(merged.stage.stage) & merged.stage.options.keys()) - merged.options_in(Source.RULE)
@@ -67,7 +70,7 @@ def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
         rest = {"given": sorted(given), "time": origin.time and origin.time.isoformat(), "automatic": automatic}
         typed = [key for key, layer in merged.winners.items() if layer.source is Source.ARGUMENT]
         rest |= {"files": _from_files(origin), "entries": [key for key in typed if list_of(merged.stage, key)]}
-        write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest})
+        write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest, **last})
     elif recorded := _read_choices(run_dir):
         replaced = ["deepspeed"] if origin.deepspeed_file else []
         if "files" not in recorded or _names_same_files(origin, recorded):
@@ -75,7 +78,7 @@ def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
             recorded["files"] = _from_files(origin)
         groups = {group: choice for group, choice in recorded["groups"].items() if group not in replaced}
         given.update(recorded.get("given", []))
-        write_json(run_dir / CHOICES, recorded | {"groups": groups | origin.groups, "given": sorted(given)})
+        write_json(run_dir / CHOICES, recorded | last | {"groups": groups | origin.groups, "given": sorted(given)})
 
 
 def _from_files(origin: Origin) -> dict[str, list[str]]:

@@ -46,7 +46,7 @@ def compose_edited(
         shown = {key: option_in(initial, key) for key in source.origin.merged.options_from(Source.STORED, Source.RULE)}
         layers.insert(-1, Layer.of(shown, Source.INHERITED))
     line = f"{draft.origin.line}  # from Python, which may have set other options"
-    origin = draft.origin._replace(merged=Merged(stage, layers), line=line, copied=copied)
+    origin = draft.origin._replace(merged=Merged(stage, layers), line=line, words=(), copied=copied)
     draft = with_named_runs(draft._replace(origin=origin, is_lenient=has_new_lora))
     composed = complete(draft, resumed, partial(compose_edited, stage_name, config, source, resumes=False))
     # An edit in place that repeats a stored value looks like an omitted one.

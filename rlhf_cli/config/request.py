@@ -162,6 +162,7 @@ def _read_request(
         raise ConfigError(words.problems + problems + search.problems + error.problems) from None
     if expanded.path:  # which takes the place of the group
         files.own_choices.pop("deepspeed", None)
+    shown = [visible(masked(word)) for word in arguments]
     origin = Origin(
         command=stage.name,
         merged=Merged(stage, []),
@@ -169,7 +170,8 @@ def _read_request(
         groups=files.own_choices,
         typed_groups=typed,
         file_arguments=_file_arguments(None if frozen else primary, typed, search, files),
-        line=shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)]),
+        line=shlex.join(["rlhf", stage.name, *shown]),
+        words=["rlhf", "chain", *chain, *shown] if chain else ["rlhf", stage.name, *shown],
         repeated=repeated,
         deepspeed_file=expanded.path,
     )

@@ -22,6 +22,7 @@ from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.search_path import ConfigFile
 from rlhf_cli.errors import ModelError
 from rlhf_cli.options.automatic.composed import read_chosen
+from rlhf_cli.options.automatic.rule import is_automatic
 from rlhf_cli.options.automatic.table import composed_inputs
 from rlhf_cli.options.schema import LaunchConfig, flatten, public
 from rlhf_cli.options.schema.edits import option_in, value_at
@@ -78,13 +79,18 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
     notes = _kept_settings(run_dir, values, fresh, stored if is_branch else None)
     if is_complete:
         notes += _keep_extension(run, values, fresh.spelling.shown)
-    return merged.with_options(merged.differences(values), source), notes
+    rates = {} if is_branch or values["resume"] == "edited" else _changed_rates(run, values)
+    if rates:
+        kept = f"keeps {_listed(rates, fresh)}, which has replaced this command's rate"
+        notes.append(f"{run_dir}: {kept}; to train at the old rate, use another run_dir")
+    return merged.with_options(merged.differences(values) | rates, source), notes
 
 
 def omitted_arguments(origin: Origin, resumed: Merged, run_dir: Path) -> str | None:
     """Return a warning if a command that could start a run has lost an argument that affects the stored result."""
     config, _, unmet = origin.merged.checked
     omitted = choices.omitted_options(origin, run_dir) - {*neutral_options(config)}
+    omitted -= _changed_rates(StoredRun.open(run_dir), origin.merged.values).keys()
     kept = {key: value for key, value in origin.merged.differences(resumed.values).items() if key in omitted}
     lacks_inputs = any(problem.key in choices.required_options(resumed.stage) for problem in unmet)
     if lacks_inputs or config.resume == "redo" or not kept:
@@ -140,6 +146,19 @@ def _keep_extension(run: StoredRun, values: dict[str, Any], spelled: Callable[[s
                 kept += "; to return to the shorter run, rename this one"
             notes.append(f"{run.path}: {kept}")
     return notes
+
+
+def _changed_rates(run: StoredRun, values: dict[str, Any]) -> dict[str, float]:
+    """Return the current learning rates in place of a command's earlier ones, so that a script keeps its run."""
+    rates = {}
+    for change in run.manifest.get("rate_changes", []):
+        key = change["option"]
+        requested = option_in(values, key)
+        current = option_in(run.config, key)
+        is_earlier = change["was_automatic"] if is_automatic(key, requested) else requested == change["before"]
+        if is_earlier and requested != current:
+            rates[key] = current
+    return rates
 
 
 def _listed(options: Mapping[str, Any], merged: Merged) -> str:

@@ -31,12 +31,13 @@ MANIFEST_TYPES = {
     "output_files": dict,
     "last_model": dict,
     "code_changes": list,
+    "rate_changes": list,
     "extended_from": dict,
     "input_runs": dict,
 }
 # Entries that are empty if an earlier release did not store them.
 MAPPINGS = ("commits", "lengths", "derived", "extended_from", "input_runs", "metrics")
-LISTS = ("parents", "data", "data_changes", "code_changes", "alarms")
+LISTS = ("parents", "data", "data_changes", "code_changes", "rate_changes", "alarms")
 _manifest_lock = threading.Lock()  # any thread may store a notice
 RERUN = "; run that stage again in a new run_dir"
 
@@ -87,11 +88,16 @@ def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) 
     return result
 
 
-def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
-    """A phrase for each edit of the user's code that a run accepted, without the file's directory."""
+def describe_edits(manifest: Mapping[str, Any]) -> list[str]:
+    """A phrase for each change of code or of a learning rate during training, without a file's directory."""
     changes = [change for change in manifest.get("code_changes") or [] if isinstance(change, dict)]
     phrases = (f"{Path(str(change.get('path'))).name} was edited after step {change.get('step')}" for change in changes)
-    return list(dict.fromkeys(phrases))
+    rates = [
+        f"{change.get('option')} went from {change.get('before')} to {change.get('after')} after step {change['step']}"
+        for change in manifest.get("rate_changes") or []
+        if isinstance(change, dict) and change.get("step")
+    ]
+    return [*dict.fromkeys(phrases), *rates]
 
 
 def update_manifest(run_dir: Path, **changes: Unpack[Manifest]) -> None:

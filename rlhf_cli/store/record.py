@@ -21,6 +21,7 @@ class Manifest(TypedDict, total=False):
     restored: str  # when it was last moved back from .replaced/
     started_by: str | None  # a release; resuming does not change it
     extended_from: dict[str, list[Any]]  # the earlier values of each option that was raised in place
+    rate_changes: list[dict[str, Any]]  # the learning rates that resume=edited has accepted
     command: str | None
     config_digest: str
     dated_options: list[str]  # see schema/upgrade.py; tells a line that was deleted from an option that is newer

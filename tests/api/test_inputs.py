@@ -143,8 +143,8 @@ def test_a_fixed_function_resumes_with_edited_and_starts_again_with_redo(tmp_pat
     before = files(tmp_path)
     with pytest.raises(ConfigError, match="resume=edited"):
         train(failing_at(None))
-    with pytest.raises(ConfigError, match=r"optim\.lr"):
-        train(failing_at(None), "resume=edited", "optim.lr=0.5")
+    with pytest.raises(ConfigError, match=r"optim\.eps"):
+        train(failing_at(None), "resume=edited", "optim.eps=0.5")
     assert files(tmp_path) == before
 
     train(failing_at(None), "resume=edited")

@@ -80,7 +80,7 @@ TWICE = {"train__epochs": 2.0}
     [
         ("", "", False, {}, "unfinished"),
         ("complete", "", False, LAYOUT, "finished"),
-        ("complete", "", False, TWICE, "train.epochs: cannot be increased: .* kept no checkpoint .*"),
+        ("complete", "", False, TWICE, "train.epochs: cannot be increased: .* kept no checkpoint .*resume=redo.*"),
         ("complete", "", True, TWICE, "unfinished: train.epochs is increased from 1.0 to 2.0"),
         ("complete", "", True, OTHERS, REFUSED),
         ("complete", "model", False, {}, ".*model is missing, and no checkpoint was kept .*"),

@@ -13,6 +13,8 @@ from rlhf_cli.options.schema.options import Unset, split_function
 BATCH = "train.global_batch_size"
 EPOCHS = "train.epochs"
 RATE = "optim.lr"
+CRITIC_RATE = "ppo.critic_lr"
+RATES = (RATE, CRITIC_RATE)
 LORA = "lora.enabled"
 INIT = "model.init"
 SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B

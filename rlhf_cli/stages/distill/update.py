@@ -108,7 +108,7 @@ class Distiller:
         means = dict(zip(STEP_MEANS, sum_over_ranks(sums).tolist(), strict=True))
         if not router.has_router_loss(self.student.module):
             del means[router.METRIC]
-        check_finite(step + 1, {"loss": means["loss"]}, norms, self.student.scales_loss, "check the teacher")
+        check_finite(self.run.config, step + 1, {"loss": means["loss"]}, norms, self.student.scales_loss, "the teacher")
         return means | ({"skipped": 1.0} if self.student.skipped else norms)
 
     @torch.no_grad()

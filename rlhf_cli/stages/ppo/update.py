@@ -126,7 +126,7 @@ class Updater:
         totals = sum_over_batches(torch.stack(list(metrics.values())), self.policy.ranks)
         means = dict(zip(metrics, totals.tolist(), strict=True))
         losses = {name: mean for name, mean in means.items() if name.startswith("loss/")}
-        check_finite(step + 1, losses, grad_norms, self.policy.scales_loss, self._advice_if_not_finite)
+        check_finite(self.config, step + 1, losses, grad_norms, self.policy.scales_loss, self._suspects)
         finite_norms = {name: norm for name, norm in grad_norms.items() if math.isfinite(norm)}
         return StepResult(means, num_tokens, finite_norms, skipped)
 
@@ -242,13 +242,11 @@ class Updater:
         return list(response_batches(batch.samples, rows, self.pad_id, batching, self.policy.ranks, batch.trained_mask))
 
     @property
-    def _advice_if_not_finite(self) -> str:
+    def _suspects(self) -> str:
         suspects = ["the rewards of this iteration"]
-        if self.critic is not None:
-            suspects.append("ppo.critic_lr")
         if not self.policy_loss.function.is_builtin:
             suspects.append(f"ppo.loss={self.policy_loss.function.name}")
-        return f"check {' and '.join(suspects)}"
+        return " and ".join(suspects)
 
 
 def mini_batches(config: PpoConfig, iteration: int, num_rows: int) -> Iterator[np.ndarray]:

@@ -11,10 +11,10 @@ from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.compat.shown_reasoning import explain_conflict
 from rlhf_cli.options.automatic.afresh import resolve_afresh
 from rlhf_cli.options.automatic.block import Lines, as_typed, repeated_values, visible
-from rlhf_cli.options.automatic.optimization import BATCH
+from rlhf_cli.options.automatic.optimization import BATCH, RATES
 from rlhf_cli.options.automatic.resolver import Record
 from rlhf_cli.options.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZED
-from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.automatic.rule import Phase, is_automatic
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, to_dict, written
 from rlhf_cli.options.schema.edits import option_in, with_options
@@ -37,11 +37,13 @@ class Differences(NamedTuple):
         changes: By option, a note for each one that calls for more work.
         conflicts: A line for each option that differs although it may not.
         values: The command's config. An automatic value that it only spells differently is as the run has stored it.
+        rates: A line for each new learning rate that resume=edited accepts. Without it, they are also conflicts.
     """
 
     changes: dict[str, str]
     conflicts: list[str]
     values: dict[str, Any]
+    rates: list[str]
 
 
 @dataclass(frozen=True)
@@ -84,8 +86,19 @@ def compare_options(
             changes[key] = f"{key} has changed; {stage.change_note}"
         else:
             conflicts += _describe_change(name, was, now, run.path)
+    rates = _new_rates(run, before, after, spelled) if changes or not run.is_complete else []
+    if values["resume"] == "edited":
+        conflicts = [line for line in conflicts if line not in rates]
     same = [key for key in _lasting_automatic_options(stage) if before.get(key) == after.get(key)]
-    return Differences(changes, conflicts, with_options(values, {key: option_in(run.config, key) for key in same}))
+    values = with_options(values, {key: option_in(run.config, key) for key in same})
+    return Differences(changes, conflicts, values, rates)
+
+
+def _new_rates(
+    run: StoredRun, before: dict[str, Any], after: dict[str, Any], spelled: Callable[[str], str]
+) -> list[str]:
+    typed = [key for key in RATES if key in after and not is_automatic(key, after[key])]
+    return [line for key in typed for line in _describe_change(spelled(key), before.get(key), after[key], run.path)]
 
 
 def _is_higher(was: object, now: object) -> bool:

@@ -17,6 +17,8 @@ from rlhf_cli.common.files import directory_aside, write_text
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.options.automatic.optimization import RATES
+from rlhf_cli.options.automatic.rule import is_automatic
 from rlhf_cli.options.schema import STAGES, written
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.effects import length_options
@@ -124,8 +126,21 @@ def _reopen(run: StoredRun, values: dict[str, Any]) -> None:
     if raised:
         lengths = run.manifest["extended_from"]
         update_manifest(run.path, extended_from=lengths | {key: [*lengths.get(key, []), before[key]] for key in raised})
+    if changes := list(_rate_changes(run, values)):
+        update_manifest(run.path, rate_changes=[*run.manifest["rate_changes"], *changes])
     if run.is_complete:  # were this left to the ranks, an early end would leave it complete
         update_manifest(run.path, status="running")
+
+
+def _rate_changes(run: StoredRun, values: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the new entries of `rate_changes`. The ranks fill in the step, once they have found a valid checkpoint."""
+    for key in RATES:
+        stored = option_in(run.config, key)
+        after = option_in(values, key)
+        if after != stored:
+            was_automatic = is_automatic(key, stored)
+            before = run.manifest["derived"].get(key, "auto") if was_automatic else stored
+            yield {"option": key, "before": before, "after": after, "was_automatic": was_automatic, "step": None}
 
 
 def freeze(run_dir: Path, values: dict[str, Any]) -> Path:

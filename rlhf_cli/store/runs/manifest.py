@@ -155,6 +155,8 @@ def _history(old: Manifest) -> Manifest:
     history: Manifest = {}
     if old.get("extended_from"):
         history["extended_from"] = old["extended_from"]
+    if old.get("rate_changes"):
+        history["rate_changes"] = old["rate_changes"]
     if "restored" in old:
         history["restored"] = old["restored"]
     return history

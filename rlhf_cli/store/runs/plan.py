@@ -181,7 +181,7 @@ def _is_repeatable(values: dict[str, Any], upcoming: Upcoming) -> bool:
 
 def _explain(action: Action, found: RunComparison, run: StoredRun) -> tuple[Step, list[str]]:
     """Return the step of an action with its reasons, or raise its rejection."""
-    notes = list(found.options.changes.values())
+    notes = [*found.options.changes.values(), *found.options.rates]
     if run.damage:
         notes.append(f"{MANIFEST} is corrupt; it is renamed to {MANIFEST}.damaged and written again")
     missing = f"{run.missing_result} is missing"
@@ -244,7 +244,7 @@ def _restoring_extension(start: StartPlan[CommandT], found: RunComparison, upcom
             f"its checkpoints were set aside with an extension, in {versions[0].path}; resume that with {lengths}, or"
         )
     option = spelled(STAGES[start.values["stage"]].branch_option or "model.path")
-    tip = f"start from its model in another run_dir: {option}={run_dir}"
+    tip = f"set resume=redo to train it again, or start from its model in another run_dir: {option}={run_dir}"
     raise ConfigError(Problem(", ".join(found.options.changes), f"cannot be increased: {reason} {tip}"))
 
 
@@ -315,7 +315,10 @@ def _outdated(run_dir: Path, found: RunComparison) -> OutdatedRun:
 
 def _other_config(run_dir: Path, found: RunComparison) -> ConfigError:
     redo = "" if Fact.OTHER_STAGE in found.facts else "set resume=redo to replace it, "
-    advice = f"{redo}use another run_dir, or restore these options:"
+    has_only_rates = found.options.conflicts == found.options.rates
+    can_resume = Fact.CHECKPOINT in found.facts or Fact.COMPLETE not in found.facts
+    edited = "set resume=edited to continue at the new rate, " if has_only_rates and can_resume else ""
+    advice = f"{edited}{redo}use another run_dir, or restore these options:"
     return refusal(
         "\n  - ".join([f"{run_dir} holds a run with a different config; {advice}", *found.options.conflicts])
     )

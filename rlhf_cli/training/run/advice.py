@@ -113,9 +113,9 @@ def stronger_run(config: TrainingStageConfig, length: RunLength, default_lr: flo
     return f"Run it again in a new run_dir with a higher learning rate ({higher}), or train {longer}"
 
 
-def lower_rate(lr: float) -> str:
+def lower_rate(lr: float, option: str = "optim.lr") -> str:
     """The override for a run that went too far."""
-    return f"optim.lr={_short(lr / RATE_FACTOR)}"
+    return f"{option}={_short(lr / RATE_FACTOR)}"
 
 
 def _short(rate: float) -> str:

@@ -47,6 +47,16 @@ def next_commands(config: StageConfig, run_dir: Path, manifest: Mapping[str, Any
     return [shlex.join(["rlhf", *arguments]) for arguments in [*commands, ["report", place]]]
 
 
+def with_overrides(words: list[str], stage: str, run_dir: Path, overrides: list[str]) -> list[str]:
+    """Return the command of a stage or chain with overrides for one run, whose directory must not depend on them."""
+    prefix = f"stages.{stage}."
+    if words[1] != "chain" and not any(word.lstrip("+~").startswith(prefix) for word in words):
+        prefix = ""
+    added = [prefix + word for word in (f"run_dir={as_value(str(run_dir))}", *overrides)]
+    keys = {word.partition("=")[0] for word in added}
+    return [*(word for word in words if word.lstrip("+~").partition("=")[0] not in keys), *added]
+
+
 def _after_policy(config: StageConfig, place: str) -> list[list[str]]:
     """Train a reward model after SFT, and compare any other trained policy with its initial one."""
     if not isinstance(config, SupervisedConfig | RlConfig):

@@ -320,8 +320,9 @@ class Loop:
         state.step += 1
         state.tokens += data.tokens
         state.samples += data.samples
-        advice = "inspect the data of this step"
-        check_finite(state.step, {"loss": mean_loss}, {"grad_norm": grad_norm}, self.engine.scales_loss, advice)
+        losses = {"loss": mean_loss}
+        norms = {"grad_norm": grad_norm}
+        check_finite(self.run.config, state.step, losses, norms, self.engine.scales_loss, "the data of this step")
         line = {
             "step": state.step,
             "epoch": round(self.objective.schedule.epoch(state.step), 6),

@@ -25,8 +25,9 @@ from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import TrainConfig
+from rlhf_cli.training.finite import recovery_advice
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.session import Run
+from rlhf_cli.training.run.session import Run, TrainingConfig
 from rlhf_cli.training.supervised.loop import StepData
 
 # With shared prompts, attention runs once for each prompt; a small saving is not worth that.
@@ -47,7 +48,7 @@ class ResponseReader:
         budget: Replaces `micro_batch_size` as the size of a micro-batch.
     """
 
-    run: Run
+    run: Run[TrainingConfig]
     pad_id: int
     micro_batch_size: int
     sequences_per_row: int
@@ -55,7 +56,9 @@ class ResponseReader:
     budget: TokenBudget | None = None
 
     @classmethod
-    def of(cls, data: PreparedComparisons, train: TrainConfig, bundle: TokenizerBundle, run: Run) -> ResponseReader:
+    def of(
+        cls, data: PreparedComparisons, train: TrainConfig, bundle: TokenizerBundle, run: Run[TrainingConfig]
+    ) -> ResponseReader:
         """Create a reader that does not share prompts."""
         budget = planned_budget(train.micro_batch_tokens)
         return cls(run, bundle.tokenizer.pad_token_id, train.micro_batch_size, data.sequences_per_row, budget=budget)
@@ -178,14 +181,18 @@ class ResponseReader:
             place = source.place(source.owners[sequences[not_finite[0]]])
             raise RunFailed(
                 f"evaluation: {len(not_finite)} of {len(scores)} scores are not finite, the first at"
-                f" {place['path']}:{place['line']}. Earlier checkpoints are kept. Lower optim.lr, or use"
-                " model.dtype=bf16 or fp32"
+                f" {place['path']}:{place['line']}. {recovery_advice(self.run.config, 'that row')}"
             )
         return scores
 
 
 def policy_reader(
-    model: Model, data: PreparedComparisons, train: TrainConfig, share_prompts: str, bundle: TokenizerBundle, run: Run
+    model: Model,
+    data: PreparedComparisons,
+    train: TrainConfig,
+    share_prompts: str,
+    bundle: TokenizerBundle,
+    run: Run[TrainingConfig],
 ) -> ResponseReader:
     """Create the reader of a language model. Must be called on all ranks.
 

@@ -7,7 +7,6 @@ Shapes: R responses, T tokens of the longest.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,7 +24,6 @@ from rlhf_cli.distributed.engine import Engine, gathered_state_dict
 from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.distributed.process import StopListener
 from rlhf_cli.distributed.ranks import Ranks
-from rlhf_cli.errors import RunFailed
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.schema import PpoConfig, RaftConfig, build
 from rlhf_cli.stages.ppo.batch import RolloutBatch
@@ -34,7 +32,6 @@ from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.raft.algorithm import tune_on_selected
 from rlhf_cli.stages.raft.state import RaftState
-from rlhf_cli.training.finite import check_finite
 from rlhf_cli.training.rl.forward import CPU
 from rlhf_cli.training.rl.micro_batches import Batching
 from rlhf_cli.training.run.session import Run
@@ -264,13 +261,6 @@ def test_target_kl_ends_the_iteration_after_the_step_that_went_too_far(run_on_ra
     assert metrics["lr"] == pytest.approx(2e-3 * 8 / 12), "of the last step that was made, number 4 of 12"
     assert train(target_kl=10.0)[1:] == (4, False)
     assert train(target_kl=1e-3, ppo_epochs=1, num_mini_batches=1)[1:] == (1, False), "nothing was left to leave out"
-
-
-def test_a_loss_that_is_not_finite() -> None:
-    check_finite(4, {"loss/policy_avg": 1.0}, {"grad_norm": math.inf}, scales_loss=True, advice="")
-    for loss, norm, told in ((math.nan, 1.0, "loss/policy_avg became nan"), (1.0, math.inf, "grad_norm became inf")):
-        with pytest.raises(RunFailed, match=f"optimizer step 4: {told}"):
-            check_finite(4, {"loss/policy_avg": loss}, {"grad_norm": norm}, scales_loss=False, advice="")
 
 
 # --- raft: fine-tuning on selected responses

@@ -55,7 +55,8 @@ class StageConfig:
         "auto: resume an unfinished run and leave a finished one as it is, unless options or inputs have changed;"
         " never: fail if run_dir has a run; redo: set a changed run aside and run it again, or restore a matching"
         " one; keep: accept a finished"
-        " run whose inputs have changed; edited: resume training although your reward, loss or tool code has changed",
+        " run whose inputs have changed; edited: resume training with new learning rates, or new reward, loss or tool"
+        " code",
         affects_result=False,
     )
     defaults_of: Literal["0.5.0", "0.6.0", "0.7.0", "0.8.0"] | None = opt(

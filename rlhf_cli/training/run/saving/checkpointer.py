@@ -32,6 +32,7 @@ from rlhf_cli.distributed.checkpoint import WRITE_FAILURES, Parts
 from rlhf_cli.distributed.ranks import any_rank, from_main, gather_objects
 from rlhf_cli.errors import CheckpointError, RlhfError, RunFailed
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.edited_code import apply_code_changes
 from rlhf_cli.training.run.model.writer import MODEL
 from rlhf_cli.training.run.saving.contents import Output, Weights, WeightSource
@@ -87,9 +88,18 @@ class Checkpointer:
         elif run.ranks.is_main and (lines := read_metrics(run.run_dir)) and lines[-1]["step"]:
             notify("started_over", f"step {lines[-1]['step']} was reached without a checkpoint; starting over")
         run.edited_options = apply_code_changes(run.run_dir, self._state, run.say)
+        if run.ranks.is_main:
+            self._date_rate_changes(int(path.name.removeprefix("step_")) if path else 0)
         self.resumed_from = path
         self._is_saved = path is not None
         return path
+
+    def _date_rate_changes(self, step: int) -> None:
+        """Record that the current learning rates apply after `step` at the latest."""
+        if changes := read_manifest(self._run.run_dir).get("rate_changes"):
+            for change in changes:
+                change["step"] = step if change["step"] is None else min(change["step"], step)
+            self._run.update_manifest(rate_changes=changes)
 
     def _restore_state(self, path: Path, needs_weights: bool) -> None:
         run_dir = self._run.run_dir
