@@ -14,6 +14,10 @@ from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import STAGES, StageInfo
 
+TRAINERS = [stage for stage in STAGES.values() if stage.trains]
+INPUTS = {"model.path", "data.path", "data.eval_path"}
+MERGE_OPTIONS = {"model.dtype": "merge.output_dtype", "model.trust_remote_code": "merge.trust_remote_code"}
+
 
 class Skipped(NamedTuple):
     """An argument that a stage lacks, and leaves to the other stages of its config.
@@ -44,6 +48,19 @@ def owners_of(word: str, stages: Sequence[StageInfo]) -> list[StageInfo]:
     return with_group or [stage for stage in stages if key in default_choices(stage) or has_option(stage, key)]
 
 
+def training_owners(stage: StageInfo, word: str) -> list[StageInfo]:
+    """Return the training stages if a merge leaves a word to them: all of them have it, and it names no input."""
+    if stage.name != "merge-lora" or key_of(word) in {*INPUTS, "model.revision"}:
+        return []
+    return TRAINERS if owners_of(word, [stage, *TRAINERS]) == TRAINERS else []
+
+
+def skip_warning(stage: StageInfo, key: str) -> str:
+    own = MERGE_OPTIONS.get(key)
+    advice = f", whose own option is stages.{stage.name}.{own}" if own in stage.options else ""
+    return f"{key}: has no effect on {stage.name}{advice}"
+
+
 def misplaced(
     stage: StageInfo, skipped: Sequence[Skipped], listed: Sequence[StageInfo], chain: Sequence[str]
 ) -> list[Problem]:
@@ -51,11 +68,11 @@ def misplaced(
 
     An argument must be for another stage of the chain, or for all training stages.
     """
-    trainers = {other for other in listed if other.trains}
+    trainers = {other for other in listed if other.trains} or {*TRAINERS}
     problems = []
     for word, key, owners, *_ in skipped:
         is_for_chain = any(owner.name in chain for owner in owners)
-        is_for_training = bool(trainers) and trainers <= {*owners}
+        is_for_training = trainers <= {*owners}
         if not (is_for_chain or is_for_training):
             problems.append(Problem(key, f"is not an option of {stage.name}; {_name_its_stage(word, owners)}"))
     return problems

@@ -18,7 +18,7 @@ from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.interpolation import resolve
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, Source, is_same, listed_stages
 from rlhf_cli.config.merge import Merged
-from rlhf_cli.config.owners import misplaced, option_owners, owners_of, with_owners_named
+from rlhf_cli.config.owners import misplaced, option_owners, owners_of, skip_warning, with_owners_named
 from rlhf_cli.config.presets import layers_of_files
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
@@ -177,7 +177,7 @@ def _read_request(
     )
     problems += search.problems
     notes = [*search.hiding_notes(), *expanded.notes]
-    skipped = [] if chain else [f"{each.key}: has no effect on {stage.name}" for each in words.skipped]
+    skipped = [] if chain else [skip_warning(stage, each.key) for each in words.skipped]
     found = [*words.problems, *problems, *misplaced(stage, words.skipped, listed, chain)]
     draft = Draft(origin, found, notes, (*expanded.ignored, *skipped), is_readable=not problems)
     return Request(name, words, search.directories, expanded.layers, hydra, draft)

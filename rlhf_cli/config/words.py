@@ -18,7 +18,7 @@ from rlhf_cli.common.files import MAX_YAML_LEVELS
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
 from rlhf_cli.config.layers import BY_STAGE, FREE_FORM, VARS, Layer, Source, is_json_path, not_a_stage
-from rlhf_cli.config.owners import Skipped, key_of, option_owners, owners_of, shared_input
+from rlhf_cli.config.owners import INPUTS, Skipped, key_of, option_owners, owners_of, shared_input, training_owners
 from rlhf_cli.config.recipes import default_choices, group_config, options
 from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
@@ -30,7 +30,6 @@ from rlhf_cli.options.schema.options import item_class, known_keys, nearest
 
 CONF = "conf="
 CONFIG_DIR = "--config-dir="
-INPUTS = {"model.path", "data.path", "data.eval_path"}
 NODE_OPTIONS = ("launch.nodes", "launch.node_rank")
 ENTRY = re.compile(r"([\w.]+?)\.-?\d+(?:\.(.+))?")  # a list, an index, and a key within that entry
 
@@ -81,7 +80,7 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
     words = [word for word in words if not word.startswith((CONF, CONFIG_DIR))]
     given: dict[str, str | None] = dict(word.lstrip("+").partition("=")[::2] for word in words)
     for word in words:
-        owners = owners_of(word, listed)
+        owners = owners_of(word, listed) or training_owners(stage, word)
         if owners and stage not in owners and not _is_own_choice(stage, word, search):
             problem = _skip(word, owners, search, parsed)
         else:

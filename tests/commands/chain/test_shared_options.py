@@ -112,7 +112,24 @@ def test_a_stage_on_its_own_skips_only_the_options_of_all_training_stages(new_pr
     )
     assert main(["ppo", *TINY, "train.max_steps=10"]) == 2
     assert "stages.sft.train.max_steps=10 stages.rm.train.max_steps=10" in capsys.readouterr().err
-    assert main(["merge-lora", "merge.adapter=rm", "train.seed=2", "--cfg=job"]) == 2
+
+
+def test_one_list_of_arguments_serves_five_separate_commands():
+    skipped = ["launch=slurm", "launch.num_processes=8", "deepspeed=zero3", "train.seed=2", "logging.wandb=true"]
+    skipped += ["model.trust_remote_code=true", "model.dtype=bf16"]
+    own = ["resume=redo", "logging.verbose=true"]
+    composed = {stage: compose_stage(stage, [*skipped, *own]) for stage in CHAIN}
+    assert [problem for each in composed.values() for problem in each.problems] == []
+    merge = composed["merge-lora"]
+    assert (merge.config.resume, merge.config.logging.verbose) == ("redo", True)
+    assert merge.values == compose_stage("merge-lora", own).values
+    assert len(merge.draft.ignored) == len(skipped)
+    assert "merge.output_dtype" in merge.draft.ignored[-1]
+
+
+@pytest.mark.parametrize("word", ["train.sede=2", "launch=slrum", "model.path=x", "model.revision=x", "ppo.lag=1"])
+def test_a_merge_rejects_typos_inputs_and_the_options_of_single_stages(word):
+    assert [problem.key for problem in compose_stage("merge-lora", [word]).problems] == [word.partition("=")[0]]
 
 
 def test_the_chain_names_the_stages_of_an_option_that_a_training_stage_skips(new_project, run_sh, capsys):
