@@ -45,7 +45,7 @@ from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.router import suspend_router_outputs
 from rlhf_cli.options.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
 from rlhf_cli.options.schema.model import MOST_LAYERS
-from rlhf_cli.store.artifacts import at_key, check_weights, is_hub_id
+from rlhf_cli.store.artifacts import at_key, check_weights, is_hub_id, missing_folder
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.stored_heads import BACKBONE, stored_tensors
 
@@ -391,16 +391,16 @@ def explain_load_error(error: Exception, path: Path | str, what: str) -> ModelEr
         return ModelError(f"{path}: the {what} cannot be loaded: {first}")
     if is_offline_mode():
         return ModelError(
-            f"{path} is not a local directory, and the {what} is not in the local cache (HF_HUB_OFFLINE is set);"
-            " download it first (hf download), name a local directory, or unset HF_HUB_OFFLINE"
+            f"{missing_folder(path)}. If it is a Hub name, its {what} is not in the local cache; download it first"
+            " (hf download), or unset HF_HUB_OFFLINE"
         )
     missing = error.__cause__
     refused = missing.__cause__ if isinstance(missing, LocalEntryNotFoundError) else None
     if isinstance(refused, HfHubHTTPError):  # where transformers speaks of a lost connection
         first = f"it returned {refused.response.status_code} {refused.response.reason_phrase}"
     return ModelError(
-        f"{path} is not a local directory, and the {what} could not be downloaded from the Hub: {first};"
-        " check the name, the network and your access rights, or name a local directory"
+        f"{missing_folder(path)}. If it is a Hub name, its {what} could not be downloaded: {first};"
+        " check the name, the network and your access rights"
     )
 
 

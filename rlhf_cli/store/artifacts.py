@@ -379,6 +379,12 @@ def is_hub_id(path: str | Path) -> bool:
     return isinstance(path, str) and not path.startswith("runs/") and HUB_ID.fullmatch(path) is not None
 
 
+def missing_folder(path: str | Path) -> str:
+    """Begin the error for a name that the Hub could not supply. It may be the output of a stage that has not run."""
+    hint = near(Path(path)) if Path(path).parent.is_dir() else ""
+    return f"the folder {path} does not exist{hint}; check the path, or first run the command that creates it"
+
+
 def near(path: Path) -> str:
     """A hint with the nearest name beside a path that does not exist."""
     if not path.parent.is_dir():

@@ -45,7 +45,7 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.metrics import private_memory_gb
-from rlhf_cli.store.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model
+from rlhf_cli.store.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model, missing_folder
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.stored_heads import VALUE_HEAD_FILE, find_head
@@ -197,8 +197,8 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
     revision = config.base_revision or (None if config.base else trained_revision)
     if not download and not _is_on_disk(base, revision):
         raise ModelError(
-            f"merge.base: {base_name} is not in the local cache, and a dry run downloads nothing; fetch it (hf download"
-            f" {base_name}) or run the merge without --dry-run"
+            f"merge.base: {missing_folder(base_name)}. If it is a Hub name, it is not in the local cache, and a dry"
+            f" run downloads nothing; fetch it (hf download {base_name}) or run the merge without --dry-run"
         )
     digest = digest_tree(Path(base.path)) if base.is_local else None
 

@@ -196,7 +196,7 @@ def test_hub_data_sets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         raise ConnectionError("offline")
 
     monkeypatch.setattr(datasets, "load_dataset", refuse)
-    with pytest.raises(DataError, match=r"org/name:config is not a local file.*offline"):
+    with pytest.raises(DataError, match=r"org/name:config does not exist.*offline"):
         _ = open_source(SourceConfig(split="train[:5]"), "org/name:config").hub
 
 

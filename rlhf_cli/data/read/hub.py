@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import DataError
-from rlhf_cli.store.artifacts import is_hub_id
+from rlhf_cli.store.artifacts import is_hub_id, missing_folder
 
 SAVED_SPLITS = "dataset_dict.json"
 SAVED_BY_DATASETS = ("state.json", SAVED_SPLITS)
@@ -83,8 +83,8 @@ def load_from_hub(dataset: HubDataset, split: str, own_cache: Path, or_only_spli
                 f"{dataset} has several configurations; name one of {', '.join(choices)}, as in {example}"
             ) from error
         raise DataError(
-            f"{dataset} is not a local file or folder, and loading it from the Hub (split {split}) failed: {error};"
-            " check the name, the split and the network, or download it and give the local path"
+            f"{missing_folder(str(dataset))}. If it is a Hub name, loading its split {split} failed: {error};"
+            " check the name, the split and the network"
         ) from error
     # Without a connection the library falls back to the newest cached copy, whichever revision was requested.
     commit = commit_of(loaded)

@@ -142,3 +142,12 @@ def test_a_long_download_is_shown_to_the_user(monkeypatch: pytest.MonkeyPatch, i
     assert file.getvalue().endswith("\n") is not in_terminal
     bar.close()
     assert file.getvalue().endswith("  \r" if in_terminal else "]\n")
+
+
+@pytest.mark.parametrize("is_offline", [True, False])
+def test_a_missing_folder_is_named_before_the_hub(is_offline, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("rlhf_cli.models.load.is_offline_mode", lambda: is_offline)
+    (tmp_path / "out/sft2").mkdir(parents=True)
+    error = explain_load_error(OSError("no connection"), "out/sft", "config")
+    assert str(error).startswith("the folder out/sft does not exist (did you mean out/sft2?)")
