@@ -1,10 +1,12 @@
 """The layout of `rlhf status`."""
 
 import json
+import re
 
 import pytest
 
 from rlhf_cli.common.notices import KINDS
+from tests.support import ROOT
 from tests.support.report_cases import PPO, make_run
 from tests.support.terminals import output_of
 
@@ -17,6 +19,14 @@ FINISHED = {
 @pytest.fixture(autouse=True)
 def beside_the_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+def test_the_manual_lists_the_json_keys(tmp_path):
+    make_run(tmp_path / "runs/ppo", "ppo", PPO, manifest=FINISHED)
+    (record,) = json.loads(output_of("status", "--json"))
+    section = (ROOT / "docs/reference/runs.md").read_text().partition("### Status as JSON")[2].partition("\n#")[0]
+    first_cells = " ".join(line.split("|")[1] for line in section.splitlines() if line.startswith("|"))
+    assert re.findall(r"`(\w+)`", first_cells) == list(record)
 
 
 def test_the_names_give_the_paths(tmp_path, monkeypatch):
