@@ -24,22 +24,25 @@ import base64
 import ctypes
 import itertools
 import json
+import logging
 import os
 import queue
 import signal
 import socket
 import sys
+import tempfile
 import threading
 import time
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from multiprocessing import resource_tracker
 from typing import Any
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 PROGRESS_SECONDS = 0.5
+WORKER_ERRORS = "RLHF_VLLM_WORKER_ERRORS"  # the variable that names a file; see `reporting_worker_errors`
 
 
 class Connection:
@@ -165,7 +168,8 @@ class Server:
         register_loader()
         if images is not None:
             self.images = ImagePrompts(**images)
-        self.llm = LLM(**arguments)
+        with reporting_worker_errors():
+            self.llm = LLM(**arguments)
         self.sleeps = arguments.get("enable_sleep_mode", False)
         self.sleep()
 
@@ -281,6 +285,31 @@ class Server:
         assert len(logprobs) == len(token_ids)
         num_cached = output.num_cached_tokens or 0
         connection.send(key=key, token_ids=token_ids, logprobs=logprobs, num_cached=num_cached, is_finished=is_finished)
+
+
+@contextmanager
+def reporting_worker_errors() -> Iterator[None]:
+    """Raise the error of a worker that could not start, which may be a lack of memory.
+
+    vLLM 0.32 only logs it, in the worker, and raises "WorkerProc initialization failed".
+    """
+    with tempfile.NamedTemporaryFile("r", encoding="utf-8") as errors:
+        os.environ[WORKER_ERRORS] = errors.name
+        try:
+            yield
+        except Exception as error:
+            if first := errors.readline():  # the other workers may have failed because of this one
+                raise RuntimeError(f"a worker could not start: {json.loads(first)}") from error
+            raise
+
+
+def record_worker_error(record: logging.LogRecord) -> bool:
+    """A log filter that keeps every record. A handler would be removed when vLLM configures logging."""
+    if record.exc_info and "failed to start" in record.getMessage():
+        error = record.exc_info[1]
+        with suppress(OSError), open(os.environ[WORKER_ERRORS], "a", encoding="utf-8") as errors:
+            errors.write(json.dumps(f"{type(error).__name__}: {error}") + "\n")
+    return True
 
 
 def decode_pixels(width: int, height: int, values: str) -> Any:
@@ -421,4 +450,5 @@ def main() -> None:
 if __name__ == "__main__":
     main()
 elif __name__ == "__mp_main__":  # in a worker that vLLM has spawned
+    logging.getLogger("vllm.v1.executor.multiproc_executor").addFilter(record_worker_error)
     register_loader()

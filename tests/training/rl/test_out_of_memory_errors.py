@@ -1,6 +1,9 @@
 """An out-of-memory error leaves its rank with its phase, and without a collective in which the rank could block."""
 
 import json
+import logging
+import runpy
+import sys
 from contextlib import ExitStack
 from unittest import mock
 
@@ -10,7 +13,7 @@ import torch
 from rlhf_cli.distributed import ranks as distributed
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.rollout.vllm.client import LearnerClient
-from rlhf_cli.rollout.vllm.process import VllmProcess
+from rlhf_cli.rollout.vllm.process import SERVER, VllmProcess
 from tests.support import rl_cases
 from tests.support.family_runs import ZERO3
 from tests.support.ppo_models import write_reward_run
@@ -90,6 +93,25 @@ def test_the_memory_errors_of_other_libraries_are_recognized(error, is_out_of_me
     assert (distributed.out_of_memory(error) is error) == is_out_of_memory
 
 
+def error_of_split_start(text, monkeypatch):
+    """Return the server's error if a worker fails as in vLLM 0.32's multiproc_executor.py."""
+    logger = logging.getLogger("vllm.v1.executor.multiproc_executor")
+
+    def start_workers():
+        logger.error("WorkerProc failed to start.", exc_info=RuntimeError(text))
+        raise RuntimeError("WorkerProc initialization failed")
+
+    monkeypatch.setattr(logger, "filters", [])
+    vllm = mock.Mock(LLM=start_workers, DummyModelLoader=object)
+    for name in ("vllm", "vllm.model_executor.model_loader"):
+        monkeypatch.setitem(sys.modules, name, vllm)
+    server = runpy.run_path(str(SERVER), run_name="__mp_main__")
+    monkeypatch.setenv(server["WORKER_ERRORS"], "")
+    with pytest.raises(RuntimeError) as raised:
+        server["Server"]([]).start()
+    return str(raised.value)
+
+
 @pytest.mark.parametrize(
     ("text", "phase"),
     [
@@ -99,7 +121,10 @@ def test_the_memory_errors_of_other_libraries_are_recognized(error, is_out_of_me
         ("KeyError: 'lm_head.weight'", None),
     ],
 )
-def test_an_error_that_vllm_reports_names_the_side_that_has_to_shrink(text, phase):
+@pytest.mark.parametrize("is_split", [False, True])
+def test_an_error_that_vllm_reports_names_the_side_that_has_to_shrink(text, phase, is_split, monkeypatch):
+    if is_split:
+        text = error_of_split_start(text, monkeypatch)
     process = VllmProcess.__new__(VllmProcess)
     process.first_rank = 0
     process._python = "python"
