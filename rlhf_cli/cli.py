@@ -7,6 +7,7 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -57,11 +58,21 @@ TOOLS = {
 def main(argv: list[str] | None = None) -> int:
     """Entry point of the console script. Returns the exit code."""
     open_closed_streams()
+    exit_code = _exit_code(sys.argv[1:] if argv is None else argv)
+    if argv is None and sys.platform == "linux":
+        from rlhf_cli.launch.signals import stop_calling_script  # Windows lacks its signals
+
+        stop_calling_script(exit_code)
+    return exit_code
+
+
+def _exit_code(argv: list[str]) -> int:
     try:
-        return flushed(_dispatch(sys.argv[1:] if argv is None else argv))
+        return flushed(_dispatch(argv))
     except KeyboardInterrupt:
-        tell("interrupted")
-        return 130
+        with suppress(OSError):  # Ctrl-C has also ended the `tee` that read it
+            tell("interrupted")
+        return flushed(130)
     except BrokenPipeError:
         return flushed(EXIT_DONE)
     except Exception as error:

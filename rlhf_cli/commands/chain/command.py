@@ -22,6 +22,7 @@ from rlhf_cli.config.layers import not_a_stage
 from rlhf_cli.config.request import owners_in, read_request
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError
 from rlhf_cli.launch import job
+from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import nearest
 
@@ -91,7 +92,7 @@ def _run_stages(stages: list[str], words: list[str], attempts: dict[str, Attempt
         if outcome.exit_code:
             return outcome.exit_code
         if outcome.signals and stage != stages[-1]:  # it came too late to stop this stage
-            return 128 + outcome.signals[0]
+            return 128 + reported_signal(outcome.signals[0])
     return EXIT_DONE
 
 

@@ -45,7 +45,8 @@ def test_a_mistake_in_a_later_stage_stops_the_first(words, named, new_project, r
 
 
 @pytest.mark.parametrize(
-    ("exit_code", "signals", "expected"), [(1, (), 1), (130, (signal.SIGINT,), 130), (0, (signal.SIGTERM,), 143)]
+    ("exit_code", "signals", "expected"),
+    [(1, (), 1), (130, (signal.SIGINT,), 130), (0, (signal.SIGTERM,), 143), (0, (signal.SIGUSR1,), 143)],
 )
 def test_no_stage_starts_after_a_failure_or_a_signal(exit_code, signals, expected, new_project, run_sh, monkeypatch):
     started = []
