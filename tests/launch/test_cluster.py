@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -143,7 +144,7 @@ def test_ctrl_c_saves_and_a_second_one_ends_all_machines(cluster: Cluster, tmp_p
 def test_signals_of_slurm_let_every_rank_save_and_the_job_runs_again(cluster: Cluster, tmp_path: Path) -> None:
     run_dir = make_run(tmp_path / "run", {"do": "train"})
     command = f"{' '.join(LAUNCHER)} {run_dir} launch.num_processes=1; code=$?; echo $code >> {run_dir}/code"
-    command += "; [ $code != 143 ] || scontrol requeue $SLURM_JOB_ID; exit $code"  # as docs/topics/clusters.md has it
+    command += "; [ $code != 143 ] || scontrol requeue $SLURM_JOB_ID; exit $code"  # the job script of 0.8.0
     sbatch = ["sbatch", "--parsable", "--nodes=2", "--output=/dev/null", "--exclusive", "--requeue", "--wrap", command]
     number = cluster.run("login", *sbatch).strip()
 
@@ -163,6 +164,25 @@ def test_signals_of_slurm_let_every_rank_save_and_the_job_runs_again(cluster: Cl
     wait_for("saved")
     wait_for("in_loop")
     cluster.run("login", "scancel", number)
+
+
+@pytest.mark.parametrize("launcher", ["local", "slurm"])
+def test_the_manuals_job_script_saves_and_requeues(cluster, tmp_path, launcher):
+    run_dir = make_run(tmp_path / "run", {"do": "train"})
+    manual = (ROOT / "docs/topics/clusters.md").read_text()
+    (tmp_path / "job.sh").write_text(re.search("(#!/bin/bash.*?)```", manual, re.DOTALL)[1])
+    stage = f"{' '.join(LAUNCHER)} {run_dir} launch.num_processes=1 launch.launcher={launcher}"
+    (tmp_path / "stages.sh").write_text(f"echo started\n{stage}\necho next stage\n")
+    log = tmp_path / "log"
+    options = ["--parsable", "--gpus-per-node=1", "--ntasks-per-node=1", "--cpus-per-task=1", f"--output={log}"]
+    number = cluster.run("login", "sbatch", *options, f"{tmp_path}/job.sh", "bash", f"{tmp_path}/stages.sh").strip()
+    until((run_dir / "in_loop_0").exists)
+    (run_dir / "in_loop_0").unlink()
+    cluster.run("login", "scancel", "--batch", "--signal=USR1", number)  # as before the time limit
+    until((run_dir / "in_loop_0").exists)
+    assert re.findall("^(started|saved|next stage)$", log.read_text(), re.MULTILINE) == ["started", "saved", "started"]
+    cluster.run("login", "scancel", number)
+    until(lambda: "JobState=CANCELLED" in cluster.run("login", "scontrol", "show", "job", number))
 
 
 def test_an_allocation_gives_all_its_gpus_to_the_ranks(cluster: Cluster, tmp_path: Path) -> None:
