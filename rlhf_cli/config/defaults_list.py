@@ -148,6 +148,8 @@ def _expand(
     named = _without_recipe_choices(search, listed)
     if not search.files[root].is_shipped:
         named = presets | named
+    if named.get("lora") is None:  # Hydra's placeholder; only an override or a deletion turns LoRA off
+        named.pop("lora", None)
     return DefaultsList(
         [entry for entry in [*entries, *typed_presets, *last] if entry.file.text],
         _as_text(overrides.known_choices | deleted),

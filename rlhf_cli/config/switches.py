@@ -112,8 +112,7 @@ def _own_layer(merged: Merged, key: str) -> Layer | None:
 def _user_decides(origin: Origin, switch: str, over: Source = Source.FILE) -> bool:
     """Return whether the user has set a switch, or chosen its preset. A file's top level decides only `over` files."""
     layer = origin.merged.layer(switch)
-    group = switch.partition(".")[0]
-    is_deleted = group in origin.typed_groups and origin.groups.get(group) == NO_CHOICE
+    is_deleted = origin.groups.get(switch.partition(".")[0]) == NO_CHOICE
     if layer is None or is_deleted:
         return is_deleted
     is_set = bool(_own_layer(origin.merged, switch)) or layer.is_deletion or layer.group in origin.groups

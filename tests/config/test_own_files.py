@@ -77,6 +77,11 @@ def test_loras_options_turn_it_on_unless_the_user_turns_it_off(text, words, is_o
     assert composed.problems + composed.unread == []
 
 
+def test_an_override_with_null_turns_inherited_lora_off():
+    Path("base.yaml").write_text("defaults: [{lora: r16}, _self_]\nlora: {r: 8}")
+    assert not compose("defaults: [base, {override lora: null}, _self_]").config.lora.enabled
+
+
 @pytest.mark.parametrize(
     ("text", "words", "errors", "warnings"),
     [
