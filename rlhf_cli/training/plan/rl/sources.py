@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from transformers import PretrainedConfig
 
+from rlhf_cli.data.trained_format import differ_by_rows
 from rlhf_cli.distributed.frozen import Placement
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
@@ -93,7 +94,7 @@ def token_mismatch(
 ) -> str | None:
     """What is wrong with tokenizer or template of a model that will read the policy's tokens; None = they are the same,
     as far as is known: a model without its run does not tell its template. bundle: the policy's, None = not known.
-    allows_none: the templates may differ if one of them is `none`."""
+    allows_none: accept templates that `differ_by_rows`."""
     if bundle is None:
         return None
     try:
@@ -109,7 +110,7 @@ def token_mismatch(
     if len(digests) > 1:
         return "has a different tokenizer from the policy"
     if template.jinja != bundle.template.jinja and not (
-        allows_none and "none" in (template.name, bundle.template.name)
+        allows_none and differ_by_rows(template.name, bundle.template.name)
     ):
         ours = bundle.template.name
         return (
@@ -212,7 +213,6 @@ def _why_unfit(
         return f"has a context length of {num_positions(architecture)}; a critic reads all {longest} tokens"
     if num_labels != 1:
         return f"has {num_labels} labels; a critic has one score"
-    # The rows decide whether a model gets a template, so models of one base can differ in that.
     allows_none = config.models.critic != "auto" or trained_on(found) == "text"
     differs = token_mismatch(bundle, found.path, revision, trust_remote_code, allows_none=allows_none)
     return f"{differs}; a critic reads the policy's tokens" if differs else None
