@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import multiprocessing
+import os
 import runpy
 import sys
 import time
@@ -204,7 +205,9 @@ class LLM:
             self.asleep.remove(tag)
 
     def reset_prefix_cache(self) -> None:
-        """There is none."""
+        """There is none. With this variable, a batch's noise does not depend on the batches before it."""
+        if "STAND_IN_REPEATS_NOISE" in os.environ:
+            torch.manual_seed(0)
 
     def reset_encoder_cache(self):
         self.model.features.clear()
