@@ -54,6 +54,14 @@ class Window:
         """While the model reads prompts: the cached tokens of the new row that has most."""
         return max(row.num_cached for row in self.new_rows or ())
 
+    @property
+    def past_columns(self) -> int:
+        """Columns that attention sees beside the new ones."""
+        if self.fixed is not None:
+            _, columns, _ = self.fixed
+            return columns - 1
+        return self.end - self.first if self.new_rows is None else self.past_width
+
 
 class InPlaceLayer(DynamicLayer):
     """One layer's keys and values (R, K, C, D), allocated when their shape is first seen."""
@@ -93,12 +101,7 @@ class InPlaceLayer(DynamicLayer):
         return self.keys[: window.num_rows, :, first : end + 1], self.values[: window.num_rows, :, first : end + 1]
 
     def get_seq_length(self) -> int:
-        """Columns that attention sees beside the new ones."""
-        window = self.window
-        if window.fixed is not None:
-            _, columns, _ = window.fixed
-            return columns - 1
-        return window.end - window.first if window.new_rows is None else window.past_width
+        return self.window.past_columns
 
     def _allocate(self, states: Tensor) -> Tensor:
         return self._view(states.new_zeros(1, states.shape[1], self.window.capacity, states.shape[3]))

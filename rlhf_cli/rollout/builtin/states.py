@@ -52,6 +52,12 @@ class StateLayer(LinearAttentionCacheLayerMixin):
     def lazy_initialization(self, *args: Any, **kwargs: Any) -> None:
         """Required by the base class. A state is allocated when it is first stored."""
 
+    def get_seq_length(self) -> int:
+        return self.window.past_columns
+
+    def increase_count(self, state_idx: int) -> None:
+        """The base class counts tokens here. The window does that for all layers."""
+
     def update_conv_state(
         self, conv_states: Tensor, state_idx: int = 0, conv_kernel_size: int | None = None, **_: Any
     ) -> Tensor:
