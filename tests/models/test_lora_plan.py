@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import json
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +22,7 @@ from rlhf_cli.models.lora.plan import plan_lora
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
 from rlhf_cli.options.schema import LoraConfig, TrainableConfig
 from tests.support.families import FAMILIES, family_model, write_family
-from tests.support.tiny_models import tiny_tokenizer
+from tests.support.tiny_models import noisy, small_config, tiny_tokenizer
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -142,6 +144,43 @@ def test_peft_loads_the_adapter_and_merged_copies_equal_it(name: str, settings: 
         assert_close(model(input_ids=IDS).logits, expected, atol=1e-4, rtol=1e-4)
     assert torch.equal(model(input_ids=IDS).logits, expected)
     assert torch.equal(model.train()(input_ids=IDS).logits, expected) == ("dropout" not in settings)
+
+
+def edit_settings(folder: Path, **changes: Any) -> None:
+    file = folder / "adapter_config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+
+
+@pytest.mark.parametrize("targeting", ["plan", "legacy"])
+def test_qwen2_moe_keeps_the_adapters_of_peft_0_21(targeting: str, tmp_path: Path) -> None:
+    base = noisy(AutoModelForCausalLM.from_config(small_config("qwen2_moe")))
+    model = adapter.add_lora(copy.deepcopy(base), LoraConfig(r=2, target_modules=MLP, targeting=targeting)).eval()
+    experts = {"experts.gate_up_proj", "experts.down_proj"} if targeting == "plan" else set()
+    found = {name.partition(".mlp.")[2] for name in adapter.adapted_names(model)}
+    assert found == experts | {f"shared_expert.{name}" for name in MLP}
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.1)
+    folder = tmp_path / "adapter"
+    adapter.save_adapter(model, model.state_dict(), folder, tiny_tokenizer(), "base")
+    expected = model(input_ids=IDS).logits
+    assert_close(PeftModel.from_pretrained(copy.deepcopy(base), folder)(input_ids=IDS).logits, expected)
+    edit_settings(folder, target_modules=MLP)  # as release 0.8.0 named them
+    assert_close(adapter.load_adapter(base, folder)(input_ids=IDS).logits, expected)
+
+
+def test_modules_that_peft_0_21_copied_by_a_suffix_do_not_overwrite_the_reference(tmp_path: Path) -> None:
+    norms = ["norm", "input_layernorm", "post_attention_layernorm"]
+    model = get_peft_model(family_model("llama"), PeftLoraConfig(target_modules=["q_proj"], modules_to_save=norms))
+    for parameter in model.parameters():
+        parameter.data += 0.1 * parameter.requires_grad
+    model.save_pretrained(tmp_path)
+    edit_settings(tmp_path, modules_to_save=["norm"])
+    reference = family_model("llama")
+    loaded = adapter.load_adapter(adapter.shared_copy(reference), tmp_path, trainable=True)
+    assert_close(reference.state_dict(), family_model("llama").state_dict())
+    assert_close(loaded(input_ids=IDS).logits, model(input_ids=IDS).logits)
+    assert count_parameters(loaded) == count_parameters(model)
 
 
 @pytest.mark.parametrize(

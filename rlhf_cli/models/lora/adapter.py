@@ -49,7 +49,7 @@ from rlhf_cli.models.heads.unused_tensors import check_all_used
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora import stored
 from rlhf_cli.models.lora.merge import Origin, adapted_layers
-from rlhf_cli.models.lora.plan import peft_targets, plan_lora, reinterpret_names
+from rlhf_cli.models.lora.plan import peft_targets, plan_lora, qualify_names, reinterpret_names
 from rlhf_cli.models.lora.rows import restore_rows, row_tensors, take_rows
 from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_settings, adapter_shapes
 from rlhf_cli.models.save import save_tokenizer
@@ -242,6 +242,7 @@ def add_lora(
     )
     if is_legacy:
         reinterpret_names(config, model)
+    qualify_names(config, model)
     with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Model has `tie_word_embeddings=True`")  # see _tie_trained_copies
         torch.default_generator.manual_seed(seed)  # torch.manual_seed would seed every rank's GPU alike
@@ -339,6 +340,8 @@ def load_adapter(
 def _read_fitted_tensors(base: PreTrainedModel, folder: Path, settings: Any, is_start: bool) -> dict[str, Tensor]:
     """Read an adapter's tensors, and fit them and `settings` to the class and the head of the base."""
     tensors = stored.fit_to_wrapper(base, settings, stored.adapter_tensors(folder))
+    qualify_names(settings, base)
+    stored.name_copied_modules(settings, tensors)
     if not is_classifier(base.config):
         return tensors
     stored_head = find_head(folder, is_adapter=True)

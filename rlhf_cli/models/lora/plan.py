@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from peft import LoraConfig as PeftLoraConfig
+from peft.tuners.tuners_utils import check_target_module_exists
 from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
 from torch import nn
 from transformers import PreTrainedModel
@@ -29,6 +30,7 @@ ALL_LINEAR = "all-linear"
 # The layers of one expert, as checkpoints and users name them, that a stacked parameter holds. An inner tuple lists
 # layers that are fused and can only be adapted together.
 EXPERT_LAYERS = {"gate_up_proj": (("gate_proj", "up_proj"), ("w1", "w3")), "down_proj": (("w2",),)}
+QWEN2_MOE = "qwen2_moe"  # PEFT reinterprets its names only from 0.22 on
 
 
 @dataclass(frozen=True)
@@ -253,9 +255,19 @@ def reinterpret_names(config: PeftLoraConfig, model: PreTrainedModel) -> None:
     PEFT sees only the model's type. From 0.22 it would also look at the layers and keep some of these names, so an
     adapter's tensors would depend on its version, and a run would not resume after an upgrade.
     """
+    if model.config.model_type == QWEN2_MOE:
+        return
     without_layers: Any = nn.Module()
     without_layers.config = model.config
     convert_peft_config_for_transformers(config, without_layers, None)
+
+
+def qualify_names(config: Any, model: PreTrainedModel) -> None:
+    """Give Qwen2-MoE's target modules names that no version of PEFT takes for its stacked experts, in place."""
+    if model.config.model_type == QWEN2_MOE and getattr(config, "target_modules", None):
+        modules = dict(model.named_modules())
+        if targets := [name for name in modules if check_target_module_exists(config, name)]:
+            config.target_modules = set(_shortest_names(targets, modules, at_least=2))
 
 
 def _is_reinterpreted(model: PreTrainedModel, leaf: str) -> bool:

@@ -159,6 +159,15 @@ def fit_to_wrapper(base: PreTrainedModel, settings: Any, tensors: dict[str, Tens
     return {_with_prefix(name, back) if name.startswith(unnested) else name: tensor for name, tensor in tensors.items()}
 
 
+def name_copied_modules(settings: Any, names: Iterable[str]) -> None:
+    """Complete `modules_to_save` from an adapter's tensor names. Before PEFT 0.22, "norm" matched `input_layernorm`."""
+    if copied := getattr(settings, "modules_to_save", None):
+        longer = re.compile(rf"[^.]+(?:{'|'.join(map(re.escape, copied))})(?=\.)")
+        full = [name.removeprefix(PREFIX) for name in names if not is_adapter_tensor(name, settings)]
+        found = {module for name in full for module in longer.findall(name)}
+        settings.modules_to_save = [*copied, *sorted(found - set(copied))]
+
+
 def fit_foreign_head(
     base: PreTrainedModel, folder: Path, head: StoredHead, settings: Any, tensors: dict[str, Tensor]
 ) -> dict[str, Tensor]:
