@@ -39,6 +39,7 @@ from rlhf_cli.models.internals.of_transformers import (
     has_loaded_adapter,
     ignored_tensors,
     set_commit_hash,
+    use_grouped_experts,
     weight_conversions,
 )
 from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
@@ -150,6 +151,7 @@ def model_from_config(config: PretrainedConfig, **options: Any) -> PreTrainedMod
         model = auto_class(config).from_config(config, **options)
     except Exception as error:
         raise explain_load_error(error, config.name_or_path, "model") from error
+    use_grouped_experts(model)
     if is_automatic:
         replace_eager_attention(model)
     return model
@@ -274,6 +276,7 @@ def load_weights(
     # padding has no gradient anyway.
     loaded.get_input_embeddings().padding_idx = None
     suspend_router_outputs(loaded.config)
+    use_grouped_experts(loaded)
     if model.attn_implementation == "auto":
         replace_eager_attention(loaded)
     return loaded, report

@@ -25,7 +25,7 @@ from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import LoraConfig, ModelConfig
-from tests.support.families import write_family
+from tests.support.families import family_config, write_family
 from tests.support.tiny_models import ARCHS, noisy, small_config, tiny_config, tiny_model, tiny_tokenizer
 
 FP32 = torch.float32
@@ -234,3 +234,12 @@ def test_the_default_attention_applies_a_soft_cap(tmp_path):
     made.load_state_dict(reference.state_dict())
     for model in (load_policy(ModelConfig(), folder, FP32), made):
         torch.testing.assert_close(model(IDS).logits, reference(IDS).logits)
+
+
+@pytest.mark.parametrize("name", ["qwen3_moe", "qwen3_5_moe"])
+def test_experts_are_grouped_at_every_batch_size(name: str, tmp_path: Path) -> None:
+    """The plan does not count the copy of the weights that `batched_mm` makes for each token."""
+    folder = write_family(tmp_path, name)
+    for model in load(folder), new_model(family_config(name), FP32, seed=0):
+        experts = [module for name, module in model.named_modules() if name.endswith(".experts")]
+        assert {module.config._experts_implementation for module in experts} == {"grouped_mm"}

@@ -40,7 +40,7 @@ def rewards_match_transformers(run: FinishedRun) -> list[Finding]:
     """Score the last held-out responses again, one by one on the CPU."""
     path = run.run_dir.with_name(MERGE_RUN) / "model"
     tokenizer = AutoTokenizer.from_pretrained(path)
-    model = AutoModelForSequenceClassification.from_pretrained(path, dtype="auto")
+    model = AutoModelForSequenceClassification.from_pretrained(path, dtype="auto", use_kernels=False)
     differences = []
     for row in _evaluations(run.run_dir)[-1]:
         ids = [*tokenizer.encode(row["prompt"] + row["response"]), tokenizer.eos_token_id]

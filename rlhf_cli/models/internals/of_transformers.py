@@ -64,6 +64,13 @@ def supports_flash_attention(model: PreTrainedModel) -> bool:
     return model._supports_flash_attn
 
 
+def use_grouped_experts(model: PreTrainedModel) -> None:
+    """Replace transformers' "auto", which on a GPU may copy the experts' weights for each token of a batch."""
+    for module in model.modules():
+        if isinstance(module, PreTrainedModel) and module.config._experts_implementation == "auto":
+            module.config._experts_implementation_internal = "grouped_mm"
+
+
 def apply_gate(experts: Any, gate_and_up: Tensor) -> Tensor:
     """The experts' activation: (S, 2 * width) -> (S, width)."""
     return getattr(experts, GATE_METHOD)(gate_and_up)
