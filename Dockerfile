@@ -3,7 +3,7 @@
 #
 #   docker build -t rlhf .
 #   docker build -t rlhf --build-arg TORCH_BUILD=cu126 --build-arg VLLM_BUILD=cu129 .      drivers below 580, with vLLM
-FROM debian:bookworm-slim
+FROM debian:bookworm-slim AS base
 
 # Triton needs the compiler and Python's headers at run time. bubblewrap is the sandbox of the code reward.
 RUN apt-get update \
@@ -13,12 +13,18 @@ RUN apt-get update \
 ENV LANG=C.UTF-8 PATH=/opt/rlhf/bin:$PATH PIP_NO_CACHE_DIR=1 RLHF_VLLM=/opt/vllm
 ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
 
-# cu126 or cu129; empty for PyPI's build, which needs driver 580. This layer survives changes to the code.
+# A separate stage, so that the layer with torch survives changes to the code.
+FROM base AS versions
+# cu126 or cu129; empty for PyPI's build, which needs driver 580.
 ARG TORCH_BUILD=
-COPY scripts/tested-versions.txt /opt/tested-versions.txt
-RUN python3 -m venv /opt/rlhf \
-    && pip install ${TORCH_BUILD:+--index-url https://download.pytorch.org/whl/$TORCH_BUILD} \
-        "$(grep '^torch==' /opt/tested-versions.txt)"
+COPY . /opt/source
+RUN torch="$(PYTHONPATH=/opt/source python3 -m rlhf_cli.node.system "${TORCH_BUILD:-cu130}")" \
+    && echo "$torch" > /opt/torch-arguments.txt \
+    && sed "s/^torch==.*/${torch##* }/" /opt/source/scripts/tested-versions.txt > /opt/tested-versions.txt
+
+FROM base
+COPY --from=versions /opt/torch-arguments.txt /opt/tested-versions.txt /opt/
+RUN python3 -m venv /opt/rlhf && xargs pip install < /opt/torch-arguments.txt
 
 # Such as qlora,wandb.
 ARG EXTRAS=

@@ -35,7 +35,7 @@ activate_environment() {
 
 # setup EXTRA...   installs the package from this checkout with the named extras, unless that is done already.
 setup() {
-    local root extras stamp want versions index packages torch missing
+    local root extras stamp want versions packages torch missing
     [[ "$(uname -s)" == Linux ]] ||
         { echo "error: rlhf runs only on Linux, and this is $(uname -s); use a Linux host, a container or WSL 2" >&2; return 2; }
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
@@ -58,10 +58,11 @@ setup() {
             else
                 cp "$root/scripts/tested-versions.txt" "$versions"
                 # The default torch needs CUDA 13. Ask the driver before downloading gigabytes that cannot run.
-                index="$(PYTHONPATH="$root" python -m rlhf_cli.node.system)" || return 2
-                if [[ -n "$index" ]]; then
-                    python -m pip install --quiet --disable-pip-version-check --index-url "$index" \
-                        "$(grep '^torch==' "$versions")" || return 1
+                torch="$(PYTHONPATH="$root" python -m rlhf_cli.node.system)" || return 2
+                if [[ -n "$torch" ]]; then
+                    # shellcheck disable=SC2086
+                    python -m pip install --quiet --disable-pip-version-check $torch || return 1
+                    sed -i "s/^torch==.*/${torch##* }/" "$versions"
                 fi
             fi
             python -m pip install --quiet --disable-pip-version-check --no-compile -c "$versions" \
@@ -88,6 +89,7 @@ setup_cuda() {
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
     activate_environment "$root/.venv-cuda" --isolated || return
     PYTHONPATH="$root" python -m rlhf_cli.node.compilers || return
-    python -m pip install --quiet --disable-pip-version-check --no-compile torch==2.14.1 || return 1
+    python -m pip install --quiet --disable-pip-version-check --no-compile \
+        "$(PYTHONPATH="$root" python -m rlhf_cli.node.system cu130)" || return 1
     setup test-cuda
 }

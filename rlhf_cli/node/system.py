@@ -1,7 +1,7 @@
 """The operating system, the NVIDIA driver, and the CUDA builds that run on them.
 
-`python -m rlhf_cli.node.system` prints the package index from which scripts/setup.sh must take torch, or nothing if
-the default index will do.
+`python -m rlhf_cli.node.system [BUILD]` prints pip's arguments for a CUDA build of torch, with the requirement last.
+The default is the build for this node's GPUs; without any, it prints nothing.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import EXIT_DONE, RlhfError
 
 TORCH_INDEX = "https://download.pytorch.org/whl"
-# As in scripts/tested-versions.txt. Other versions lack some of the builds: 2.14 has no cu129.
-TESTED_TORCH = "2.13.0"
+# For GPU nodes and `scripts/test.sh --cuda`. The version for CPUs is in scripts/tested-versions.txt.
+CUDA_TORCH = "2.14.1"
+LAST_TORCH_OF_BUILD = {"cu129": "2.13.0"}  # discontinued builds
 DEFAULT_BUILD = "cu130"
 # The first driver of each major CUDA version. It runs the builds of all minor versions.
 FIRST_DRIVER = {13: 580, 12: 525}
@@ -140,26 +141,32 @@ def unusable_gpu_message(version: str, cuda: str | None, failure: str) -> str:
     return f"{problem}. Install a torch build for this node:\n    {replace_torch_command(build)}\n{on_cpu}"
 
 
+def torch_requirement(build: str) -> str:
+    return f"torch=={LAST_TORCH_OF_BUILD.get(build, CUDA_TORCH)}"
+
+
 def replace_torch_command(build: str) -> str:
     """Return the command that installs a build into this environment.
 
     Without the suffix, pip would keep any installed build of the same version.
     """
-    requirement = f"torch=={TESTED_TORCH}+{build}"
+    requirement = f"{torch_requirement(build)}+{build}"
     return shlex.join([sys.executable, "-m", "pip", "install", requirement, "--index-url", f"{TORCH_INDEX}/{build}"])
 
 
-def main() -> int:
-    try:
-        driver = detect_driver()
-        build = torch_build(driver)
-    except RlhfError as error:
-        return tell_error(error)
-    if driver and build:
-        tell(f"NVIDIA driver {driver.version}: CUDA 13 does not run on this node, so torch's {build} build is used")
-        print(f"{TORCH_INDEX}/{build}")
+def main(build: str | None = None) -> int:
+    if build is None and (driver := detect_driver()):
+        try:
+            build = torch_build(driver) or DEFAULT_BUILD
+        except RlhfError as error:
+            return tell_error(error)
+        if build != DEFAULT_BUILD:
+            tell(f"NVIDIA driver {driver.version}: CUDA 13 does not run on this node, so torch's {build} build is used")
+    if build:
+        index = [] if build == DEFAULT_BUILD else ["--index-url", f"{TORCH_INDEX}/{build}"]
+        print(*index, torch_requirement(build))
     return EXIT_DONE
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(*sys.argv[1:]))

@@ -14,10 +14,10 @@ from rlhf_cli.distributed import device
 from rlhf_cli.distributed import ranks as distributed
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch.worker import plan_stage
+from rlhf_cli.node.system import CUDA_TORCH
 from rlhf_cli.options.schema import ChatConfig, MergeLoraConfig, SftConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.training.plan.predict import measure_device
-from tests.support import ROOT
 from tests.support.notices import record_notices
 from tests.support.pipeline_scripts import write_tool
 from tests.support.reward_models import write_decoder, write_policy
@@ -84,10 +84,7 @@ def test_the_error_has_a_command_that_replaces_the_build(node, driver, capabilit
     *pip, requirement, option, index = command
     assert pip == [sys.executable, "-m", "pip", "install"]
     assert (option, index) == ("--index-url", f"https://download.pytorch.org/whl/{build}")
-    (tested,) = [
-        line for line in (ROOT / "scripts/tested-versions.txt").read_text().split() if line.startswith("torch==")
-    ]
-    version = tested.removeprefix("torch==")
+    version = "2.13.0" if build == "cu129" else CUDA_TORCH
     installed = [version, f"{version}+cpu", f"{version}+cu128", f"{version}+{build}"]
     assert list(Requirement(requirement).specifier.filter(installed)) == installed[-1:]
 

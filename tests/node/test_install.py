@@ -11,6 +11,7 @@ import pytest
 from rlhf_cli import api, cli
 from rlhf_cli.commands.install_vllm import DEFAULT_DIRECTORY
 from rlhf_cli.errors import RlhfError
+from rlhf_cli.node.system import CUDA_TORCH
 from rlhf_cli.options.schema.generation import VllmConfig
 from tests.support import ROOT
 
@@ -40,7 +41,7 @@ class Node:
         self.environment = folder / "vllm"
         self.bin = folder / "bin"
         self.bin.mkdir()
-        for name in ("bash", "cat", "cp", "cut", "dirname", "grep", "mkdir", "sha256sum", "touch", "uname"):
+        for name in ("bash", "cat", "cp", "cut", "dirname", "grep", "mkdir", "sed", "sha256sum", "touch", "uname"):
             (self.bin / name).symlink_to(shutil.which(name))
         self.add("python", PYTHON)
         self.add("python3", PYTHON)
@@ -93,7 +94,25 @@ def test_setup_installs_the_torch_that_the_driver_runs(node, driver, index):
     assert node.setup().returncode == 0
     *torch, package = node.calls("pip install")
     assert f"-e {ROOT}" in package
-    assert [call.split()[-2] for call in torch] == ([f"https://download.pytorch.org/whl/{index}"] if index else [])
+    pin = f"torch=={CUDA_TORCH}" if driver and index != "cu129" else "torch==2.13.0"
+    options = f"--index-url https://download.pytorch.org/whl/{index} " if index else ""
+    assert [call.partition("version-check ")[2] for call in torch] == ([options + pin] if driver else [])
+    locked = (ROOT / "scripts/tested-versions.txt").read_text()
+    assert (node.folder / "tested-versions.txt").read_text() == locked.replace("torch==2.13.0", pin)
+
+
+@pytest.mark.parametrize(
+    ("build", "arguments"),
+    [("", f"torch=={CUDA_TORCH}"), ("cu129", "--index-url https://download.pytorch.org/whl/cu129 torch==2.13.0")],
+)
+def test_the_dockerfile_chooses_torch_without_a_driver(node, build, arguments):
+    steps = (ROOT / "Dockerfile").read_text().replace("\\\n", "").splitlines()
+    (step,) = [step.removeprefix("RUN ") for step in steps if "rlhf_cli.node.system" in step]
+    (node.folder / "source").symlink_to(ROOT)
+    command = ["/bin/sh", "-c", step.replace("/opt", str(node.folder))]
+    subprocess.run(command, env=os.environ | {"TORCH_BUILD": build}, check=True)
+    assert (node.folder / "torch-arguments.txt").read_text().strip() == arguments
+    assert arguments.split()[-1] in (node.folder / "tested-versions.txt").read_text().splitlines()
 
 
 @pytest.mark.parametrize(
