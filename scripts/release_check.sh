@@ -5,6 +5,7 @@
 #   scripts/release_check.sh exhaustive      the further families, layouts and releases of tests that CI runs on a few
 #   scripts/release_check.sh ranks           100 random runs on several ranks, each compared with one rank
 #   scripts/release_check.sh cuda            scripts/test.sh --cuda
+#   scripts/release_check.sh latest          the default tests, and five stages on the null device, without the lock
 #   scripts/release_check.sh vllm -k agent   the tests with real vLLM; further arguments go to pytest
 #
 # vLLM is installed into $RLHF_VLLM, or ~/.cache/rlhf/vllm, unless it is there already.
@@ -13,15 +14,15 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 parts=()
 while [[ $# -gt 0 && "$1" != -* ]]; do
-    [[ "$1" =~ ^(exhaustive|ranks|cuda|vllm)$ ]] ||
-        { echo "error: unknown part '$1'; allowed: exhaustive, ranks, cuda, vllm" >&2; exit 2; }
+    [[ "$1" =~ ^(exhaustive|ranks|cuda|latest|vllm)$ ]] ||
+        { echo "error: unknown part '$1'; allowed: exhaustive, ranks, cuda, latest, vllm" >&2; exit 2; }
     parts+=("$1")
     shift
 done
-[[ ${#parts[@]} -gt 0 ]] || parts=(exhaustive ranks cuda vllm)
+[[ ${#parts[@]} -gt 0 ]] || parts=(exhaustive ranks cuda latest vllm)
 
 source scripts/setup.sh
-setup test test-environments
+[[ "${parts[*]}" == latest ]] || setup test test-environments
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
 
 # run_tests PART COMMAND...
@@ -41,6 +42,16 @@ check_ranks() {
 
 check_cuda() {
     run_tests cuda bash scripts/test.sh --cuda "$@"
+}
+
+check_latest() {
+    local pytest=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
+    local status=0
+    setup_latest || return
+    python -m compileall -q -j 0 rlhf_cli tests
+    run_tests latest "${pytest[@]}" -m 'not exhaustive and not slow_tier and not vllm' "$@" || status=$?
+    run_tests latest_cuda python -m pytest tests/cuda/test_chain.py "$@" || status=$?
+    return "$status"
 }
 
 check_vllm() {

@@ -93,3 +93,13 @@ setup_cuda() {
         "$(PYTHONPATH="$root" python -m rlhf_cli.node.system cu130)" || return 1
     setup test-cuda
 }
+
+# setup_latest   installs the newest versions that pyproject.toml allows into .venv-latest, without the lock.
+setup_latest() {
+    local root
+    root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
+    activate_environment "$root/.venv-latest" --isolated || return
+    python -m pip install --quiet --disable-pip-version-check uv || return 1
+    uv pip install --quiet --upgrade --compile-bytecode -e "${root}[test,test-environments,test-cuda]" || return 1
+    uv pip freeze --quiet | grep -E '^(torch|transformers|peft|deepspeed)=='
+}
