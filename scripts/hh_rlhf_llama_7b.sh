@@ -4,10 +4,8 @@
 #
 #   MODEL=/models/llama-7b scripts/hh_rlhf_llama_7b.sh
 #   MODEL=/models/llama-7b ALIGN=raft scripts/hh_rlhf_llama_7b.sh train.seed=1 logging.wandb=true
-#   MODEL=/models/llama-7b sbatch --nodes=1 --gpus-per-node=8 --ntasks-per-node=8 --cpus-per-task=12 --signal=TERM@300 \
-#       --wrap "scripts/hh_rlhf_llama_7b.sh launch=slurm"
 #
-# At its time limit, a job saves and exits with 143. Submit it again, or see docs/topics/clusters.md for requeueing.
+# Under Slurm, submit it with the job script of docs/topics/clusters.md.
 #
 # Arguments override every training stage; SFT_ARGS, RM_ARGS, RAFT_ARGS and PPO_ARGS override one stage each.
 set -euo pipefail

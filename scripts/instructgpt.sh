@@ -3,10 +3,8 @@
 # Run it again to resume.
 #
 #   MODEL=EleutherAI/pythia-1.4b DEMOS=demos.jsonl RANKINGS=rankings.jsonl PROMPTS=prompts.jsonl TEXT=text.jsonl scripts/instructgpt.sh
-#   ... sbatch --nodes=2 --gpus-per-node=8 --ntasks-per-node=8 --cpus-per-task=12 --signal=TERM@300 \
-#       --wrap "scripts/instructgpt.sh launch=slurm"
 #
-# At its time limit, a job saves and exits with 143. Submit it again, or see docs/topics/clusters.md for requeueing.
+# Under Slurm, submit it with the job script of docs/topics/clusters.md.
 #
 # Arguments override every stage; SFT_ARGS, RM_ARGS and PPO_ARGS override one stage each.
 set -euo pipefail

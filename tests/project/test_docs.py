@@ -169,27 +169,18 @@ def test_every_talk_shown_has_options_that_exist() -> None:
 # --- batch scripts
 
 
-def batch_jobs() -> Iterator[tuple[str, str]]:
-    """(page, text) of every batch script and sbatch line on a page or in the head of a script."""
-    script, line = r"^```bash\n(?:(?!```).*\n)*?.*SBATCH(?:(?!```).*\n)*", r"^.*sbatch --(?:.*\\\n)*.*$"
-    for page in [*PAGES, *sorted((ROOT / "scripts").glob("*.sh"))]:
-        yield from ((page.name, text) for text in re.findall(f"{script}|{line}", page.read_text("utf-8"), re.MULTILINE))
-
-
-@pytest.mark.parametrize("job", list(batch_jobs()), ids=lambda job: job[0])
-def test_a_batch_job_has_cores_for_its_ranks_and_comes_back_after_its_limit(job: tuple[str, str]) -> None:
-    page, text = job
+def test_the_job_script_has_cores_for_its_ranks_and_traps_its_warning():
+    """tests/launch/test_cluster.py runs it, but on smaller nodes and without waiting for the time limit."""
+    text = (ROOT / "docs/topics/clusters.md").read_text("utf-8")
     (gpus,) = re.findall(r"--gpus-per-node=(\d+)", text)
-    assert f"--ntasks-per-node={gpus} --cpus-per-task=12" in text, page
-    assert "--signal=TERM@300" in text, "to the ranks; with B: it would end at the shell"
-    # Slurm's own --requeue is for preemption and lost machines.
-    assert ("--requeue" in text) == ("scontrol requeue" in text), page
+    assert f"--ntasks-per-node={gpus} --cpus-per-task=12" in text
+    (warning,) = re.findall(r"--signal=B:(\w+)@", text)
+    assert f"trap requeue {warning}" in text
 
 
 def test_the_pages_show_what_is_tested_here() -> None:
     shown = {where.split(":")[0] for where, _ in commands()}
     assert {"README.md", "sft.md", "data.md", "help of sft", *(p.name for p in RECIPES)} <= shown
-    assert {page for page, _ in batch_jobs()} == {"hh_rlhf_llama_7b.sh", "instructgpt.sh", "clusters.md"}
     claimed = {example.format for example in examples()}
     assert claimed == {
         "text_only",
