@@ -96,7 +96,8 @@ class VllmConfig(Options):
     )
     tensor_parallel: IntOrAuto = opt(
         UnsetInt(1),
-        "GPUs that share one vLLM; must divide the ranks per node; auto = the number that is estimated to be fastest",
+        "GPUs that share one vLLM; must divide the ranks per node; auto = the fewest that fit, or more for an"
+        " estimated gain of 25%",
         before=1,
         ge=1,
     )

@@ -25,6 +25,8 @@ class ReleaseRules(NamedTuple):
         generates_ahead: Held-out responses are generated together with the next batch where that is possible.
         trains_one_epoch: PPO takes its four steps on quarters of the batch. Otherwise each is on the whole batch.
         marks_roles: In SFT and for a new reward model, a model without a chat template gets chatml for messages.
+        min_split_gain: How many times as fast vLLM must generate to be split over more GPUs than it needs. The
+            estimate assumes NVLink, and has not been measured.
     """
 
     large_policy_rate: float = 1e-6
@@ -39,9 +41,10 @@ class ReleaseRules(NamedTuple):
     generates_ahead: bool = True
     trains_one_epoch: bool = True
     marks_roles: bool = True
+    min_split_gain: float = 1.25
 
 
-RULES_0_8 = ReleaseRules(marks_roles=False)
+RULES_0_8 = ReleaseRules(marks_roles=False, min_split_gain=1.0)
 RULES_0_6 = RULES_0_8._replace(scales_truncation_margin=False, generates_ahead=False, trains_one_epoch=False)
 RULES_0_5 = RULES_0_6._replace(
     large_policy_rate=3e-5 * 576 / 4096,

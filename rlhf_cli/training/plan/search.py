@@ -74,6 +74,7 @@ class Needs(NamedTuple):
         vllm: None unless the plan decides how much memory vLLM gets.
         options: Those that the estimate has chosen itself, because they follow from the memory at rest.
         offload_seconds: The part of `seconds` that is due to offloading.
+        split_penalty_seconds: What an automatic split of vLLM must save against a layout that needs none.
     """
 
     phases: dict[str, dict[str, int]]
@@ -84,6 +85,7 @@ class Needs(NamedTuple):
     vllm: VllmFractions | None = None
     options: Overrides = {}
     offload_seconds: float = 0.0
+    split_penalty_seconds: float = 0.0
 
 
 class Workload(Protocol):
@@ -232,11 +234,12 @@ class Search:
         An update of all weights on the CPU takes as long with short responses, which gain nothing from the freed
         memory. And a node that is nearly full has no room for vLLM's copy of the weights.
         """
+        seconds = plan.needs.seconds + plan.needs.split_penalty_seconds
         if not offloads(plan.options):
-            return plan.needs.seconds
+            return seconds
         updates_on_cpu = plan.options.get(DEEPSPEED, "").endswith("offload") and not self.config.lora.enabled
         is_light = not updates_on_cpu and plan.needs.host <= LIGHT_HOST_FRACTION * self.hardware.host_bytes
-        return plan.needs.seconds * (self.light_offload_penalty if is_light else OFFLOAD_PENALTY)
+        return seconds * (self.light_offload_penalty if is_light else OFFLOAD_PENALTY)
 
     def _smallest_plans(self) -> Iterator[Plan]:
         """Yield each valid layout with the smallest batches and the most recomputation."""

@@ -18,7 +18,7 @@ from rlhf_cli.options.schema import LaunchConfig, WritingConfig
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS, VllmNeeds
 from rlhf_cli.training.plan import cost
 
-TOLERANCE = 1.02  # a larger split must be this many times as fast, since the rates assume NVLink
+TOLERANCE = 1.02  # the least ratio of two estimates that counts as a difference
 
 
 class VllmWork(NamedTuple):
@@ -51,10 +51,18 @@ class VllmWork(NamedTuple):
         step = cost.vllm_step_seconds(self.size, num_gpus, rows, cache_bytes)
         return num_steps * step + cost.vllm_seconds(self.size, 0, num_gpus)
 
-    def fastest(self, splits: Sequence[VllmNeeds], free: int, total: int) -> VllmNeeds:
-        """Return the first of these ascending splits that is about as fast as any; the last if none fits."""
+    def fastest(self, splits: Sequence[VllmNeeds], free: int, total: int, min_gain: float) -> VllmNeeds:
+        """Return the first of these ascending splits that is about as fast as any; the last if none fits.
+
+        It is the smallest one that fits, or at least `min_gain` times as fast as that.
+        """
         times = {needs: self.seconds(needs, free, total) for needs in splits if needs.problem(free, total) is None}
-        return next((needs for needs in times if times[needs] <= TOLERANCE * min(times.values())), splits[-1])
+        if not times:
+            return splits[-1]
+        smallest, *larger = times
+        candidates = [smallest, *(needs for needs in larger if min_gain * times[needs] <= times[smallest])]
+        limit = max(TOLERANCE, min_gain) * min(times.values())
+        return next(needs for needs in candidates if times[needs] <= limit)
 
 
 def count_node_ranks() -> int:

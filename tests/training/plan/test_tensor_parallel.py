@@ -58,8 +58,8 @@ def fits(needs):
     return has_room and needs.problem is None and needs.host <= NODE.host_bytes
 
 
-def seconds_by_hand(search):
-    """Yield the time of each setting on a grid that is valid and fits."""
+def seconds_by_hand(search, planned_split):
+    """Yield the time of each setting on a grid that is valid and fits. A larger split has to gain a quarter."""
     grid = {
         "deepspeed": ["zero2", "zero3", "zero2_offload", "zero3_offload"],
         CHECKPOINTING: [False, 0.5, True],
@@ -77,7 +77,8 @@ def seconds_by_hand(search):
         except (ConfigError, ModelError):
             continue
         if fits(needs):
-            yield needs.seconds
+            is_larger = planned_split and config.generation.vllm.tensor_parallel > planned_split
+            yield needs.seconds * (1.25 if is_larger else 1)
 
 
 def grid_cases():
@@ -91,7 +92,7 @@ def grid_cases():
 def test_the_plan_is_as_documented_and_no_setting_by_hand_is_a_tenth_faster(model, stage, tmp_path):
     search, plan = plan_stage(tmp_path, MODELS[model], stage)
     assert fits(plan.needs)
-    assert plan.needs.seconds <= 1.1 * min(seconds_by_hand(search))
+    assert plan.needs.seconds <= 1.1 * min(seconds_by_hand(search, plan.options.get(TENSOR_PARALLEL)))
     page = (ROOT / "docs/topics/gpus.md").read_text(encoding="utf-8")
     assert table_row(model, stage, search, plan) in page, "run python scripts/what_fits.py"
 
@@ -121,6 +122,27 @@ def test_the_cache_of_a_gpu_by_hand():
 def test_communication_makes_a_split_slower_for_a_small_model():
     qwen3_06b = cost.ModelSize(600_000_000, 600_000_000, 28, True, 1024, 151936)
     assert cost.vllm_step_seconds(qwen3_06b, 2, 8, 0) > 1.3 * cost.vllm_step_seconds(qwen3_06b, 1, 4, 0)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "size", "former_size"),
+    [
+        ([124, 110, 100], 1, 4),
+        ([126, 100, 90], 2, 4),
+        ([130, 120, 100], 4, 4),
+        ([None, 110, 100], 2, 4),
+        ([103, 101.5, 100], 1, 2),
+        ([None, None, None], 4, 4),
+    ],
+)
+def test_a_split_needs_a_gain_of_a_quarter_or_a_model_that_does_not_fit(seconds, size, former_size):
+    splits = [mock.Mock(size=2**index, seconds=time) for index, time in enumerate(seconds)]
+    for needs in splits:
+        needs.problem.return_value = None if needs.seconds else "too large"
+    work = mock.Mock(seconds=lambda needs, *_: needs.seconds)
+    for release, expected in ((None, size), ("0.8.0", former_size)):
+        min_gain = schema.PpoConfig(defaults_of=release).release_rules.min_split_gain
+        assert tensor_parallel.VllmWork.fastest(work, splits, 0, 0, min_gain).size == expected
 
 
 def test_an_engine_stays_on_its_node_and_a_set_value_stays(tmp_path):
@@ -153,7 +175,7 @@ def test_a_small_gain_with_full_length_responses_does_not_move_the_update_to_the
 
 
 def test_a_small_gain_offloads_only_in_a_new_run_with_ample_cpu_memory(tmp_path):
-    words = [*QUICK, "train.micro_batch_size=2", "generation.max_new_tokens=16384"]
+    words = [*QUICK, "train.micro_batch_size=2", "generation.max_new_tokens=16384", "defaults_of=0.8.0"]
     search = open_search(tmp_path, MODELS["gpt-oss-20b"], "grpo", *words)
     small = NODE._replace(host_bytes=48 * GIB)  # the plan that offloads takes 34
     for release, node, is_offloaded in ((__version__, NODE, True), (__version__, small, False), ("0.7.0", NODE, False)):

@@ -244,7 +244,8 @@ class Estimate:
         )
 
     def _fastest_vllm(self, gpu_bytes: int) -> VllmNeeds:
-        return self._vllm_work.fastest(self._vllm_splits, gpu_bytes - self._beside_vllm, gpu_bytes)
+        min_gain = self.config.release_rules.min_split_gain
+        return self._vllm_work.fastest(self._vllm_splits, gpu_bytes - self._beside_vllm, gpu_bytes, min_gain)
 
     @cached_property
     def _vllm_work(self) -> VllmWork:

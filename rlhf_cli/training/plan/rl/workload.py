@@ -101,6 +101,7 @@ class RlWorkload:
         elif self.for_gpu and isinstance(config.generation.vllm.tensor_parallel, Unset):
             options[TENSOR_PARALLEL] = estimate.vllm.settings.tensor_parallel
         seconds, offload_seconds = self._iteration_seconds(config, estimate)
+        split_penalty = config.release_rules.min_split_gain - 1 if options.get(TENSOR_PARALLEL, 1) > 1 else 0.0
         host = estimate.host
         if self._changes_base and config.deepspeed.zero_stage == 3:
             host += estimate.dtype.itemsize * self.sizes[0].total
@@ -113,6 +114,7 @@ class RlWorkload:
             estimate.vllm_fractions(),
             options,
             offload_seconds,
+            split_penalty * (estimate.vllm_seconds() or 0.0),
         )
 
     def largest_passes(self, config: RlConfig) -> list[LargestPass]:
