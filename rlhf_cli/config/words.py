@@ -81,7 +81,7 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
     given: dict[str, str | None] = dict(word.lstrip("+").partition("=")[::2] for word in words)
     for word in words:
         owners = owners_of(word, listed) or training_owners(stage, word)
-        if owners and stage not in owners and not _is_own_choice(stage, word, search):
+        if owners and stage not in owners and not _is_shared_choice(stage, word, search, listed):
             problem = _skip(word, owners, search, parsed)
         else:
             problem = _read(stage, word, search, given, parsed)
@@ -93,10 +93,16 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
     return parsed
 
 
-def _is_own_choice(stage: StageInfo, word: str, search: SearchPath) -> bool:
-    """Return whether a word chooses a file of the user's, which may set anything and so applies to every stage."""
+def _is_shared_choice(stage: StageInfo, word: str, search: SearchPath, listed: Sequence[StageInfo]) -> bool:
+    """Return whether a word chooses a file of the user's, which may set anything and so applies to every stage.
+
+    Without listed stages, the file must be able to set something outside its group's section.
+    """
     key, _, text = word.lstrip("+").partition("=")
-    return _is_group(stage, key, search) and text in search.own_options(key)
+    if not (_is_group(stage, key, search) and text in search.own_options(key)):
+        return False
+    loaded = None if listed else search.load_config(f"{key}/{text}")
+    return loaded is None or loaded.header["package"] is not None
 
 
 def _skip(word: str, owners: Sequence[StageInfo], search: SearchPath, parsed: Words) -> Problem | None:

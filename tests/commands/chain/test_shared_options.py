@@ -127,6 +127,15 @@ def test_one_list_of_arguments_serves_five_separate_commands():
     assert "merge.output_dtype" in merge.draft.ignored[-1]
 
 
+def test_a_merge_skips_an_own_preset_unless_it_is_global(tmp_path):
+    (tmp_path / "launch").mkdir()
+    (tmp_path / "launch/node.yaml").write_text("num_processes: 8")
+    (tmp_path / "launch/wide.yaml").write_text("# @package _global_\nmerge: {output_dtype: fp32}")
+    for word, dtype in (("launch=node", "auto"), ("+launch=wide", "fp32")):
+        composed = compose_stage("merge-lora", [f"--config-dir={tmp_path}", word])
+        assert (composed.problems, composed.config.merge.output_dtype) == ([], dtype)
+
+
 @pytest.mark.parametrize("word", ["train.sede=2", "launch=slrum", "model.path=x", "model.revision=x", "ppo.lag=1"])
 def test_a_merge_rejects_typos_inputs_and_the_options_of_single_stages(word):
     assert [problem.key for problem in compose_stage("merge-lora", [word]).problems] == [word.partition("=")[0]]
