@@ -94,6 +94,10 @@ def check_collectives():
         assert result.tolist() == [0, 10, 20]
         dist.all_reduce(own, dist.ReduceOp.MAX)
         assert own.tolist() == [20, 21, 22]
+    pair = dist.new_group([1, 2])  # torch 2.16 splits the communicator
+    if rank:
+        dist.all_gather_into_tensor(result[:2], torch.tensor([rank], device="cuda"), group=pair)
+        assert result[:2].tolist() == [1, 2]
     print(f"rank {rank} agrees", flush=True)
     dist.all_reduce(torch.ones(1 + rank, device="cuda"))
 

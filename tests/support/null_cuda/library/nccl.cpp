@@ -14,12 +14,13 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <vector>
 
 namespace {
 
 enum Result { SUCCESS = 0, SYSTEM_ERROR = 2, INVALID_USAGE = 5 };
 enum Operator { SUM, PRODUCT, MAXIMUM, MINIMUM, MEAN };  // ncclRedOp_t
-enum Kind { ALL_REDUCE, REDUCE, REDUCE_SCATTER, BROADCAST, ALL_GATHER, ALL_TO_ALL };
+enum Kind { ALL_REDUCE, REDUCE, REDUCE_SCATTER, BROADCAST, ALL_GATHER, ALL_TO_ALL, SPLIT };
 
 constexpr int MAX_RANKS = 64;
 constexpr size_t SLOT_BYTES = size_t(1) << 30;  // only the pages that are written take memory
@@ -146,6 +147,34 @@ int ncclCommInitRankConfig(Communicator** result, int size, UniqueId id, int ran
     return SUCCESS;
 }
 
+// The ranks of each color get a communicator, in the order of their keys. Those with a negative color get none.
+int ncclCommSplit(Communicator* ranks, int color, int key, Communicator** result) {
+    struct Member {
+        int color;
+        int key;
+        int rank;
+        UniqueId id;
+    };
+    Member own{color, key, ranks->rank};
+    ncclGetUniqueId(&own.id);
+    ranks->exchange({SPLIT, sizeof own, 0}, &own);
+    *result = nullptr;
+    if (color < 0) return SUCCESS;
+    std::vector<Member> members;
+    for (int rank = 0; rank < ranks->size; rank++) {
+        Member member = *reinterpret_cast<Member*>(ranks->slot(rank));
+        if (member.color == color) members.push_back(member);
+    }
+    std::stable_sort(members.begin(), members.end(), [](Member a, Member b) { return a.key < b.key; });
+    auto place = std::find_if(members.begin(), members.end(), [&](Member member) { return member.rank == own.rank; });
+    return ncclCommInitRankConfig(result, members.size(), members[0].id, place - members.begin());
+}
+
+int ncclCommUserRank(Communicator* ranks, int* rank) {
+    *rank = ranks->rank;
+    return SUCCESS;
+}
+
 int ncclCommGetAsyncError(Communicator*, int* error) {
     *error = SUCCESS;
     return SUCCESS;
@@ -211,5 +240,19 @@ int ncclRecv() { return INVALID_USAGE; }
 int ncclGather() { return INVALID_USAGE; }
 
 int ncclScatter() { return INVALID_USAGE; }
+
+int ncclAllReduceConfig() { return INVALID_USAGE; }
+
+int ncclReduceConfig() { return INVALID_USAGE; }
+
+int ncclReduceScatterConfig() { return INVALID_USAGE; }
+
+int ncclBroadcastConfig() { return INVALID_USAGE; }
+
+int ncclAllGatherConfig() { return INVALID_USAGE; }
+
+int ncclAlltoAllConfig() { return INVALID_USAGE; }
+
+int ncclGatherConfig() { return INVALID_USAGE; }
 
 }  // extern "C"
