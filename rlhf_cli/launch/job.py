@@ -26,7 +26,7 @@ from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Pro
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
-from rlhf_cli.launch.resume_command import has_timed_run_dir, tell_how_to_resume
+from rlhf_cli.launch.resume_command import has_timed_run_dir, resuming_overrides, tell_how_to_resume
 from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema import LaunchConfig
@@ -61,7 +61,7 @@ def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
     composed = compose_stage(stage, words, run_dir)
     outcome = run_composed(composed, run_dir)
     timed_dir = outcome.run_dir if has_timed_run_dir(composed) else None
-    tell_how_to_resume(stage, words, timed_dir, composed.config.resume, outcome.exit_code)
+    tell_how_to_resume(stage, words, resuming_overrides(composed, timed_dir), outcome.exit_code)
     return outcome
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Collection, Mapping
 from operator import attrgetter
 from pathlib import Path
@@ -15,7 +14,7 @@ from rlhf_cli.options.automatic.optimization import CRITIC_RATE, RATE
 from rlhf_cli.options.schema import RlConfig, SupervisedConfig
 from rlhf_cli.store.layout import has_checkpoint
 from rlhf_cli.training.run.advice import lower_rate
-from rlhf_cli.training.run.commands import with_overrides
+from rlhf_cli.training.run.commands import as_value, describe_overrides
 
 CRITIC_METRICS = ("loss/value_avg", "critic_grad_norm")
 
@@ -48,13 +47,10 @@ def recovery_advice(config: SupervisedConfig | RlConfig, suspects: str, rates: C
     """Return the advice for a diverged run. `rates` are the learning-rate options of the models that diverged."""
     run_dir = Path(config.run_dir or "")
     lower = [lower_rate(attrgetter(key)(config) or config.optim.lr, key) for key in sorted(rates)]
-    overrides = ["resume=edited", *lower]
+    overrides = [f"run_dir={as_value(str(run_dir))}", "resume=edited", *lower]  # its name may contain the rate
     action = "resume from the newest checkpoint" if has_checkpoint(run_dir) else "start over (there is no checkpoint)"
-    lines = [f"To {action} at a lower rate, add {' '.join(overrides)}"]
-    recorded = read_object(run_dir / CHOICES)
-    if command := recorded.get("last_command"):
-        lines[0] += ":"
-        lines.append(f"  {shlex.join(with_overrides(command['words'], command['stage'], run_dir, overrides))}")
+    command = read_object(run_dir / CHOICES).get("last_command") or {"words": [], "stage": config.stage}
+    lines = [f"To {action} at a lower rate, {describe_overrides(command['words'], command['stage'], overrides)}"]
     precision = " and use model.dtype=bf16" if config.model.dtype == "fp16" else ""
     lines.append("Put the new rate into your script or config file too.")
     lines.append(f"If it fails again, check {suspects}{precision}. Other data or options need resume=redo.")

@@ -8,6 +8,7 @@ import pytest
 from rlhf_cli import cli
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.launch.resume_command import tell_how_to_resume
 from tests.support.stage_cases import words, write_dialogues
 
 
@@ -34,8 +35,14 @@ def test_the_printed_command_uses_the_same_directory(more, exit_code, tmp_path, 
     arguments = [*words(write_dialogues(tmp_path / "rows.jsonl")), "launch.num_processes=2", *more]
     assert cli.main(["sft", *arguments]) == exit_code
     first = list(started)
-    program, *printed = shlex.split(capsys.readouterr().err.splitlines()[-1])
-    assert program == "rlhf"
+    line = capsys.readouterr().err.splitlines()[-1]
+    added = shlex.split(line.partition(" add ")[2])
+    printed = ["sft", *arguments, *added] if exit_code == 1 else shlex.split(line.removeprefix("  rlhf "))
     assert cli.main(printed) == exit_code
     assert started == 2 * first
     assert capsys.readouterr().err.endswith("run the same command to resume\n") == (exit_code == 143)
+
+
+def test_a_command_with_a_masked_url_is_not_offered(capsys):
+    tell_how_to_resume("ppo", ["reward.sources.0.url=http://localhost/score?task=math"], ["run_dir=run"], 130)
+    assert capsys.readouterr().err == "to resume, add run_dir=run\n"

@@ -20,6 +20,7 @@ from rlhf_cli.config.request import read_request
 from rlhf_cli.distributed.process import rank_log
 from rlhf_cli.errors import EXIT_DONE, RlhfError
 from rlhf_cli.launch import job
+from rlhf_cli.launch.resume_command import has_timed_run_dir, resuming_overrides
 from rlhf_cli.options.schema import STAGES
 
 COLUMNS = ("stage", "result", "time", "warnings")
@@ -80,20 +81,29 @@ def show_summary(links: Sequence[Link], attempts: Mapping[str, Attempt], words: 
         stages.append(_Stage(link.stage, attempt, run))
     lines = list(warning_lines({stage.name: stage.warnings for stage in stages}))
     stopped = next((stage for stage in stages if not stage.is_finished), None)
-    lines += _stopped_lines(stopped) if stopped else _finished_lines(stages, words)
+    lines += _stopped_lines(stopped, _resuming_command(links, attempts)) if stopped else _finished_lines(stages, words)
     print_summary([COLUMNS, *(stage.row() for stage in stages)], lines)
 
 
-def _stopped_lines(stage: _Stage) -> Iterator[str]:
+def _resuming_command(links: Sequence[Link], attempts: Mapping[str, Attempt]) -> str:
+    overrides = []
+    for link in links:
+        if (attempt := attempts.get(link.stage)) and not attempt.error:
+            timed_dir = attempt.run_dir if has_timed_run_dir(link.plan.command) else None
+            overrides += [f"stages.{link.stage}.{word}" for word in resuming_overrides(link.plan.command, timed_dir)]
+    return f"the command with `{shlex.join(overrides)}`" if overrides else "the command"
+
+
+def _stopped_lines(stage: _Stage, command: str) -> Iterator[str]:
     if stage.attempt is None or stage.is_interrupted:
-        yield "The chain was interrupted. Repeat the command to resume it."
+        yield f"The chain was interrupted. Repeat {command} to resume it."
         return
     reason = stage.run.failure if stage.run else stage.attempt.error
     cause = f": {textwrap.shorten(reason, ERROR_CHARS, placeholder=' ...')}" if reason else "; see the error above."
     yield f"The chain has stopped, because {stage.name} failed{cause}"
     if stage.run and (log := rank_log(stage.run.path, 0)).is_file():
         yield f"details: {log}"
-    yield "Correct the cause and repeat the command. Finished stages are reused."
+    yield f"Correct the cause and repeat {command}. Finished stages are reused."
 
 
 def _finished_lines(stages: Sequence[_Stage], words: list[str]) -> Iterator[str]:

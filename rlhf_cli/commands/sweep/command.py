@@ -31,7 +31,7 @@ from rlhf_cli.errors import (
 )
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
-from rlhf_cli.launch.resume_command import tell_how_to_resume
+from rlhf_cli.launch.resume_command import resuming_overrides, tell_how_to_resume
 from rlhf_cli.node.gpus import gpu_names
 from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.store.manifest import read_manifest
@@ -67,7 +67,7 @@ def run_sweep(stage: str, words: list[str]) -> int:
     exit_code = stop_code or _summarize(plan, [results[index] for index in sorted(results)])
     timed_dir = plan.table.parent if plan.is_timed else None
     if timed_dir is None or timed_dir / SWEEP_NAMES in plan.records:  # else no single run_dir names all runs
-        tell_how_to_resume(stage, ["-m", *words], timed_dir, plan.runs[0].composed.config.resume, exit_code)
+        tell_how_to_resume(stage, ["-m", *words], resuming_overrides(plan.runs[0].composed, timed_dir), exit_code)
     return exit_code
 
 

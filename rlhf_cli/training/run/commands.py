@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.errors import masked
 from rlhf_cli.options.schema import STAGES, RlConfig, StageConfig, SupervisedConfig, flatten, to_dict
 from rlhf_cli.reporting.analysis.stored import training_files
 
@@ -47,14 +48,22 @@ def next_commands(config: StageConfig, run_dir: Path, manifest: Mapping[str, Any
     return [shlex.join(["rlhf", *arguments]) for arguments in [*commands, ["report", place]]]
 
 
-def with_overrides(words: list[str], stage: str, run_dir: Path, overrides: list[str]) -> list[str]:
-    """Return the command of a stage or chain with overrides for one run, whose directory must not depend on them."""
+def describe_overrides(words: list[str], stage: str, overrides: list[str]) -> str:
+    """Return the advice to add overrides for one stage, with the whole command if it is known and has no secret.
+
+    Args:
+        words: The command of that stage or of its chain, or none.
+    """
     prefix = f"stages.{stage}."
-    if words[1] != "chain" and not any(word.lstrip("+~").startswith(prefix) for word in words):
+    if "chain" not in words[:2] and not any(word.lstrip("+~").startswith(prefix) for word in words):
         prefix = ""
-    added = [prefix + word for word in (f"run_dir={as_value(str(run_dir))}", *overrides)]
+    added = [prefix + word for word in overrides]
+    advice = f"add {shlex.join(added)}"
+    if not words or any("***" in masked(word) for word in words):
+        return advice
     keys = {word.partition("=")[0] for word in added}
-    return [*(word for word in words if word.lstrip("+~").partition("=")[0] not in keys), *added]
+    kept = [word for word in words if word.lstrip("+~").partition("=")[0] not in keys]
+    return f"{advice}:\n  {shlex.join([*kept, *added])}"
 
 
 def _after_policy(config: StageConfig, place: str) -> list[list[str]]:

@@ -60,6 +60,12 @@ def test_no_stage_starts_after_a_failure_or_a_signal(exit_code, signals, expecte
     assert started == ["sft"]
 
 
+def test_a_stopped_chain_names_the_arguments_that_resume_it(new_project, run_sh, monkeypatch, capsys):
+    monkeypatch.setattr(job, "run_composed", lambda composed: job.Outcome(143, Path("runs/earlier")))
+    assert run_sh("stages.sft.run_dir=runs/${now:%Y}", "stages.sft.resume=never") == 143
+    assert "`stages.sft.run_dir=runs/earlier stages.sft.resume=auto`" in capsys.readouterr().out
+
+
 @pytest.mark.slow
 def test_a_finished_stage_needs_its_files_only_if_it_will_run_again(trained_project, run_sh, capsys):
     Path("data/quickstart/prompts.jsonl").rename("elsewhere.jsonl")
