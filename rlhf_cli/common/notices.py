@@ -63,6 +63,7 @@ KINDS = {
     "cell_conflict": Kind(RESULT, EVENT, "Your code used a table's cell in a way that differs for text and values."),
     "unbalanced_labels": Kind(RESULT, CHECK, "Desirable and undesirable responses are out of balance.", True),
     "data_changed": Kind(RESULT, EVENT, "The data changed when the run was resumed."),
+    "rate_changed": Kind(RESULT, CHECK, "The run was resumed at another learning rate.", True),
     "scoring_changed": Kind(RESULT, EVENT, "The run was resumed by a release that computes scores differently.", True),
     "untrained_tokens": Kind(RESULT, EVENT, "The model cannot learn to generate some special tokens."),
     "teacher_template": Kind(RESULT, CHECK, "The teacher reads a chat template other than its own."),

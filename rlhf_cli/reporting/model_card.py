@@ -31,7 +31,7 @@ from rlhf_cli.reporting.tables import gain_cell, is_shown, measure_name, with_er
 from rlhf_cli.store.artifacts import is_hub_id
 from rlhf_cli.store.layout import ADAPTER, CONFIG
 from rlhf_cli.store.locate import find_parent, model_in
-from rlhf_cli.store.manifest import describe_edits, describe_memory_plan, read_manifest, with_derived_values
+from rlhf_cli.store.manifest import describe_code_changes, describe_memory_plan, read_manifest, with_derived_values
 
 # Only numbers and fixed choices, which cannot hold a path or a secret. A stage's own are in its StageInfo.
 SETTINGS = "optim.lr optim.schedule train.global_batch_size train.epochs train.seed data.max_length"
@@ -139,7 +139,7 @@ def _card(run_dir: Path, folder: Path, manifest: Mapping[str, Any]) -> str:
         _table(["Stage", "Method", "Data", "Rewards", "Settings"], _training_rows(stages)),
         *([ROWS_NOTE] if any(stage.manifest.get("data") for stage in stages) else []),
         *_token_rows(stages),
-        *_edits(stages),
+        *_code_changes(stages),
         *_selections(stages),
         *_results(stages),
         *_findings(run_dir, stages[-1].manifest.get("metrics") or {}),
@@ -349,10 +349,10 @@ def _rewards_cell(stage: Stage) -> list[str]:
     return entries
 
 
-def _edits(stages: Sequence[Stage]) -> Iterator[str]:
+def _code_changes(stages: Sequence[Stage]) -> Iterator[str]:
     for number, stage in enumerate(stages, start=1):
-        if changes := describe_edits(stage.manifest):
-            yield f"Stage {number} changed during training: {', '.join(map(_code, changes))}."
+        if changes := describe_code_changes(stage.manifest):
+            yield f"The code of stage {number} changed during training: {', '.join(map(_code, changes))}."
 
 
 def _selections(stages: Sequence[Stage]) -> Iterator[str]:

@@ -88,16 +88,11 @@ def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) 
     return result
 
 
-def describe_edits(manifest: Mapping[str, Any]) -> list[str]:
-    """A phrase for each change of code or of a learning rate during training, without a file's directory."""
+def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
+    """A phrase for each edit of the user's code that a run accepted, without the file's directory."""
     changes = [change for change in manifest.get("code_changes") or [] if isinstance(change, dict)]
     phrases = (f"{Path(str(change.get('path'))).name} was edited after step {change.get('step')}" for change in changes)
-    rates = [
-        f"{change.get('option')} went from {change.get('before')} to {change.get('after')} after step {change['step']}"
-        for change in manifest.get("rate_changes") or []
-        if isinstance(change, dict) and change.get("step")
-    ]
-    return [*dict.fromkeys(phrases), *rates]
+    return list(dict.fromkeys(phrases))
 
 
 def update_manifest(run_dir: Path, **changes: Unpack[Manifest]) -> None:

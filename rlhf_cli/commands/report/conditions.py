@@ -180,7 +180,7 @@ def _as_requested(run: RunRecord) -> RunRecord:
 def without_seed(run: RunRecord) -> str:
     """Identify a training run apart from its seed, and from options such as run_dir that do not change its result."""
     inputs = [content_of(run, option, None) for option in recorded_inputs(run.path, run.manifest)]
-    return _as_key([run.defining_options, inputs])
+    return _as_key([run.defining_options, inputs, *(run.manifest.get("rate_changes") or [])])
 
 
 def _as_key(value: object) -> str:

@@ -99,6 +99,7 @@ class Checkpointer:
         if changes := read_manifest(self._run.run_dir).get("rate_changes"):
             for change in changes:
                 change["step"] = step if change["step"] is None else min(change["step"], step)
+                notify("rate_changed", "{option} went from {before} to {after} after step {step}".format_map(change))
             self._run.update_manifest(rate_changes=changes)
 
     def _restore_state(self, path: Path, needs_weights: bool) -> None:
