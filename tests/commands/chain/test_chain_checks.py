@@ -61,9 +61,10 @@ def test_no_stage_starts_after_a_failure_or_a_signal(exit_code, signals, expecte
 
 
 def test_a_stopped_chain_names_the_arguments_that_resume_it(new_project, run_sh, monkeypatch, capsys):
-    monkeypatch.setattr(job, "run_composed", lambda composed: job.Outcome(143, Path("runs/earlier")))
-    assert run_sh("stages.sft.run_dir=runs/${now:%Y}", "stages.sft.resume=never") == 143
-    assert "`stages.sft.run_dir=runs/earlier stages.sft.resume=auto`" in capsys.readouterr().out
+    exit_codes = iter([0, 0, 0, 0, 143])
+    monkeypatch.setattr(job, "run_composed", lambda composed: job.Outcome(next(exit_codes), Path("runs/earlier")))
+    assert run_sh("stages.raft.run_dir=runs/${now:%Y}", "stages.sft.resume=never") == 143
+    assert "`stages.sft.resume=auto stages.raft.run_dir=runs/earlier`" in capsys.readouterr().out
 
 
 @pytest.mark.slow
