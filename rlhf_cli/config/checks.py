@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 
 from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
-from rlhf_cli.data.trained_format import differ_by_rows
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.node.llama_cpp import missing_tools
 from rlhf_cli.options import schema
@@ -440,7 +439,7 @@ def _why_no_reader(found: Artifact, policy: Artifact, config: schema.RlConfig, r
     ours = policy.template if config.data.template == "auto" else config.data.template
     # The run compares the text of a tokenizer's template or a template file.
     is_builtin = {ours, theirs} <= {"hh", "chatml", "chatml_tools", "alpaca", "none"}
-    may_differ = found.kind == "reward" and differ_by_rows(theirs, ours)
+    may_differ = found.kind == "reward" and artifacts.differ_by_rows(theirs, ours)
     if mismatch:
         wrong = f"has a different tokenizer from the policy {policy.named} ({mismatch})"
         advice = "use a model trained from the policy or from its base model (rlhf sft, rlhf rm)"

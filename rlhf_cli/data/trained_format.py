@@ -31,11 +31,3 @@ def is_rendered(text: str, marks: set[str]) -> bool:
 
 def rendered_fraction(texts: Sequence[str], marks: set[str]) -> float:
     return sum(is_rendered(text, marks) for text in texts) / len(texts)
-
-
-def differ_by_rows(reward_template: str | None, policy_template: str | None) -> bool:
-    """Whether the training rows alone can give these templates to a reward model and a policy of the same base.
-
-    Plain text gets no template, and rows with roles get ChatML if the base has none.
-    """
-    return reward_template == "none" or (policy_template == "none" and reward_template == "chatml")

@@ -470,6 +470,14 @@ def is_trained_on(adapter: Artifact, model: str) -> bool:
     return base.resolve() == other.resolve() or digest_tree(other) == (adapter.base_digest or digest_tree(base))
 
 
+def differ_by_rows(reward_template: str | None, policy_template: str | None) -> bool:
+    """Whether the training rows alone can give these templates to a reward model and a policy of the same base.
+
+    Plain text gets no template, and rows with roles get ChatML if the base has none.
+    """
+    return reward_template == "none" or (policy_template == "none" and reward_template == "chatml")
+
+
 def token_mismatch(ours: Artifact, theirs: Artifact) -> str | None:
     """How the ids of two models' tokens differ, in words; None when they do not, or when the files do not tell."""
     left, right = ours.vocabulary, theirs.vocabulary

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.data.trained_format import differ_by_rows
 from rlhf_cli.distributed.frozen import Placement
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
@@ -19,7 +18,7 @@ from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.model.info import head_rows
-from rlhf_cli.store.artifacts import Artifact, find, find_model, find_readable, locate, why_no_critic
+from rlhf_cli.store.artifacts import Artifact, differ_by_rows, find, find_model, find_readable, locate, why_no_critic
 from rlhf_cli.training.run.data.images import image_mismatch
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.build import check_rows
