@@ -223,7 +223,7 @@ class PreferenceObjective(Objective):
         data: PreparedComparisons,
         reference: Mapping[str, Tensor],
         bundle: TokenizerBundle,
-        run: Run,
+        run: Run[DpoConfig],
         engine: Engine,
     ):
         """Must be called on all ranks.

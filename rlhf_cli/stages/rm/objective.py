@@ -70,7 +70,9 @@ class RewardModelObjective(Objective):
 
     shown: Mapping[str, str] = {"accuracy": "accuracy"}
 
-    def __init__(self, config: RmConfig, data: PreparedComparisons, bundle: TokenizerBundle, run: Run, engine: Engine):
+    def __init__(
+        self, config: RmConfig, data: PreparedComparisons, bundle: TokenizerBundle, run: Run[RmConfig], engine: Engine
+    ):
         """Must be called on all ranks."""
         self.settings = config.rm
         self.data = data

@@ -58,7 +58,7 @@ def reference_logprobs(
     data: PreparedComparisons,
     share_prompts: str,
     bundle: TokenizerBundle,
-    run: Run,
+    run: Run[PreferenceConfig],
     mismatches: Mapping[str, Mismatches] = {},
 ) -> dict[str, Tensor]:
     """Compute log π_ref of every response, or read it from the cache. Must be called on all ranks.
@@ -135,7 +135,7 @@ def _measure_reference(
     share_prompts: str,
     bundle: TokenizerBundle,
     entry: Path,
-    run: Run,
+    run: Run[PreferenceConfig],
 ) -> dict[str, np.ndarray]:
     """Load the reference and read all splits. Partial results are kept beside the cache entry `entry`."""
     ranks = run.ranks
