@@ -50,7 +50,7 @@ def owners_of(word: str, stages: Sequence[StageInfo]) -> list[StageInfo]:
 
 def training_owners(stage: StageInfo, word: str) -> list[StageInfo]:
     """Return the training stages if a merge leaves a word to them: all of them have it, and it names no input."""
-    if stage.name != "merge-lora" or key_of(word) in {*INPUTS, "model.revision"}:
+    if not stage.skips_training_options or key_of(word) in {*INPUTS, "model.revision"}:
         return []
     return TRAINERS if owners_of(word, [stage, *TRAINERS]) == TRAINERS else []
 

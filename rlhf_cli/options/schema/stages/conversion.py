@@ -36,6 +36,7 @@ MERGE_LORA = StageInfo(
     "merge a LoRA adapter into its base model",
     most_used="merge.adapter merge.base run_dir",
     method="LoRA merge",
+    skips_training_options=True,
 )
 EXPORT = StageInfo(
     "export",

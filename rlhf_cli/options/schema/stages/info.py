@@ -126,6 +126,7 @@ class StageInfo:
         plot_file: Their file in plots/.
         custom_metrics: A pattern, as for file names, of the metrics that a user's function logs. The report draws them.
         accuracy: The metric that the report shows as the run's accuracy.
+        skips_training_options: It accepts and ignores the arguments that all training stages have.
     """
 
     name: str
@@ -145,6 +146,7 @@ class StageInfo:
     plot_file: str = "loss.png"
     custom_metrics: str = ""
     accuracy: str = "eval_accuracy"
+    skips_training_options: bool = False
 
     def __post_init__(self) -> None:
         self.most_used = self.most_used or self._default_most_used()
