@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import pytest
 import torch
 from peft import PeftModel
 from torch.nn.functional import cross_entropy
+from transformers.masking_utils import create_causal_mask
 
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import collate
@@ -24,7 +26,7 @@ from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.sft import dry_run
 from rlhf_cli.training.run.model.attention import prepare_attention
 from tests.support.families import FAMILIES, NOT_PACKED, automatic_model
-from tests.support.family_runs import ZERO3, FamilyRuns, gradient_norm, logged
+from tests.support.family_runs import ZERO3, FamilyRuns, gradient_norm, logged, run_words
 from tests.support.notices import record_notices
 from tests.support.tiny_models import noisy, small_config, tiny_tokenizer
 
@@ -71,8 +73,27 @@ def test_documents_of_known_models_do_not_see_each_other(kind: str, start) -> No
     assert losses == pytest.approx([expected] * 3, rel=1e-4)
 
 
+@contextmanager
+def leaking_masks():
+    """Inside, OPT and gpt-oss make their causal masks without positions, as in transformers 5.23."""
+
+    def create_mask(position_ids=None, **arguments):
+        return create_causal_mask(**arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in "opt", "gpt_oss":
+            patch.setattr(f"transformers.models.{name}.modeling_{name}.create_causal_mask", create_mask)
+        yield
+
+
+@leaking_masks()
+def run_leaking(ranks, **arguments):
+    return run_words(ranks, **arguments)
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("name", ["opt", "gpt_oss"])
+@leaking_masks()
 def test_a_model_whose_own_mask_leaks_packs_only_with_the_layout(name, dtype, start):
     warnings = record_notices()
     assert not start(automatic_model(name).to(dtype), varlen_attention=False)
@@ -129,13 +150,17 @@ def test_two_zero3_ranks_match_transformers_and_peft(name, tmp_path, run_on_rank
 
 @pytest.mark.distributed
 def test_two_zero3_ranks_train_a_leaking_model_on_unpacked_rows(tmp_path, run_on_ranks):
-    runs = FamilyRuns("opt", tmp_path, run_on_ranks)
+    def run(world_size, _, **arguments):
+        return run_on_ranks(world_size, f"{__name__}:run_leaking", **arguments)
+
+    runs = FamilyRuns("opt", tmp_path, run)
     words = ["data.packing=true", "data.max_length=128", "train.max_steps=1", "model.attn_implementation=eager"]
     run_dir = runs.run("sft", "sft", *words, *ZERO3, ranks=2)
     for metric, expected in runs.first_step.items():
         assert logged(run_dir, metric)[0] == pytest.approx(expected, rel=2e-4)
 
 
+@leaking_masks()
 def test_pretraining_rows_of_a_leaking_policy_are_not_packed(start):
     model = automatic_model("opt")
     ids = torch.randint(5, 50, (3, 7), generator=torch.Generator().manual_seed(0))
