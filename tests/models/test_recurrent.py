@@ -70,15 +70,17 @@ def with_gradients(model, loss):
     return {"loss": loss.detach()} | {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
 
 
-def assert_packs(model, expected):
-    torch.testing.assert_close(with_gradients(model, packed_loss(model, ROWS)), expected, atol=2e-5, rtol=1e-4)
+def assert_packs(model, expected, atol=2e-5):
+    torch.testing.assert_close(with_gradients(model, packed_loss(model, ROWS)), expected, atol=atol, rtol=1e-4)
 
 
 @pytest.mark.parametrize("has_lora", [False, True], ids=["full", "lora"])
 @pytest.mark.parametrize("name", [*HYBRIDS, "qwen3_5_text"])
 def test_losses_and_gradients_with_recomputation(name, has_lora):
     model = build(name, has_lora)
-    assert_packs(model, with_gradients(model, separate_loss(model, ROWS)))
+    # These gradients reach 5, and transformers' own differ from those in fp64 by more than the usual tolerance.
+    atol = 1e-4 if has_lora and name in ("qwen3_5_moe", "qwen3_next") else 2e-5
+    assert_packs(model, with_gradients(model, separate_loss(model, ROWS)), atol)
 
 
 def flash_stand_in(module, query, key, value, attention_mask, position_ids, scaling, **_):
