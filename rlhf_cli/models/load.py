@@ -201,18 +201,16 @@ def load_policy(
     dtype: torch.dtype,
     device: torch.device | None = None,
     num_tokens: int | None = None,
-    dequantize: bool = False,
 ) -> PreTrainedModel:
     """A causal LM with the weights of `path`, loaded in `dtype` (a later cast would round the rotary frequencies too).
 
     device: None = CPU; ignored when the model is loaded sharded. num_tokens: len(tokenizer), see grow_embeddings.
-    dequantize: see load_weights.
     Raises ModelError: no such path, no causal LM, weights that are pickled, incomplete, or of other shapes.
     """
     config = load_config(path, model.revision, model.trust_remote_code)
     if isinstance(model, LoadedModelConfig) and model.multimodal == "legacy":
         config = without_towers(config)
-    policy, report = load_weights(config, model, path, dtype, device, dequantize=dequantize)
+    policy, report = load_weights(config, model, path, dtype, device)
     check_complete(report["missing_keys"], path)
     if num_tokens is not None:
         grow_embeddings(policy, num_tokens)
@@ -227,11 +225,10 @@ def load_weights(
     dtype: torch.dtype,
     device: torch.device | None,
     full_precision: list[str] | None = None,
-    dequantize: bool = False,
 ) -> tuple[PreTrainedModel, dict[str, Any]]:
     """The model that `config` describes with the weights of `path`, and transformers' report on missing and unexpected
     names. device: as for load_policy. full_precision: modules that nf4 leaves alone (None: the output head).
-    dequantize: convert an MXFP4 or FP8 checkpoint to `dtype`; their kernels have no backward and take no adapters."""
+    MXFP4 and FP8 checkpoints are converted to `dtype`: their kernels are code from the Hub, and have no backward."""
     _check_safetensors_only(path, model.revision)
     options: dict[str, Any] = {}
     if device is not None and device.type == "cuda" and not is_deepspeed_zero3_enabled():
@@ -243,7 +240,7 @@ def load_weights(
         options["attn_implementation"] = model.attn_implementation
     elif caps_attention(config):
         options["attn_implementation"] = "eager"
-    if dequantize and is_dequantizable(config):
+    if is_dequantizable(config):
         config.quantization_config["dequantize"] = True
     if is_classifier(config) and any(map(BACKBONE.match, _stored_names(path, model.revision))):
         options["key_mapping"] = {BACKBONE.pattern: r"\1"}

@@ -60,7 +60,7 @@ def open_policy(
     weights_at, revision = found.weights(settings.revision)
     settings = replace(settings, revision=revision)
     dtype = resolve_dtype(settings.dtype, device)
-    model: Any = load_policy(settings, weights_at, dtype, device, len(tokenizer), dequantize=found.is_adapter)
+    model: Any = load_policy(settings, weights_at, dtype, device, len(tokenizer))
     if found.is_adapter:
         is_quantized = getattr(model, "is_quantized", False)  # merging would round its weights once more
         model = load_adapter(model, found.path, full_precision=not is_quantized)

@@ -297,7 +297,7 @@ def load_base_with_adapter(inputs: MergeInputs, config: MergeConfig) -> PeftMode
         model = load_reward_model(settings, inputs.base, dtype, labels, seed=0, num_tokens=num_tokens)
         set_head_settings(model.config, adapter_head_settings(inputs.adapter, architecture))
     else:
-        model = load_policy(settings, inputs.base, dtype, num_tokens=num_tokens, dequantize=True)
+        model = load_policy(settings, inputs.base, dtype, num_tokens=num_tokens)
     return load_adapter(model, inputs.adapter, full_precision=True)
 
 

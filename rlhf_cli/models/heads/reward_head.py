@@ -220,7 +220,7 @@ def load_reward_model(
     if has_head:
         _check_labels(config, labels, path)
     wanted = reward_config(config, labels)
-    loaded, head = load_classifier_weights(wanted, model, path, dtype, device, has_head, dequantize=True)
+    loaded, head = load_classifier_weights(wanted, model, path, dtype, device, has_head)
     _check_reads_last_token(loaded, path)
     if not has_head and head is None:
         # Also after a sharded load: this one is not sharded, and the engine does that with whatever else was added.
@@ -238,7 +238,6 @@ def load_classifier_weights(
     dtype: torch.dtype,
     device: torch.device | None,
     has_head: bool = True,
-    dequantize: bool = False,
 ) -> tuple[PreTrainedModel, StoredHead | None]:
     """The classifier that `config` describes, and the head of another tool if it got one. See `load.load_weights`.
 
@@ -250,7 +249,7 @@ def load_classifier_weights(
     """
     # transformers draws a head of its own from the global generator, under ZeRO-3 on one rank only.
     with _no_load_report(), torch.random.fork_rng(devices=[]):
-        loaded, report = load.load_weights(config, model, path, dtype, device, [HEAD], dequantize)
+        loaded, report = load.load_weights(config, model, path, dtype, device, [HEAD])
     missing = set(report["missing_keys"])
     unused = set(report["unexpected_keys"])
     head = foreign_head.model_head(path, model.revision)

@@ -217,5 +217,5 @@ def load_reference(source: Source, scratch: Path) -> nn.Module:
         model: nn.Module = load_base_with_adapter(source.inputs, source.merge)
     else:
         dtype = source.config.dtype or torch.float32
-        model = load_policy(source.settings, source.found.path, dtype, dequantize=True)
+        model = load_policy(source.settings, source.found.path, dtype)
     return in_fp32(model, scratch)

@@ -86,7 +86,7 @@ def load_base(
         if classifier:
             model = load_reward_model(settings, start.path, dtype, labels, config.train.seed, place, num_tokens)
         else:
-            model = load_policy(settings, start.path, dtype, place, num_tokens, dequantize=True)
+            model = load_policy(settings, start.path, dtype, place, num_tokens)
     return _merged(model, str(start.adapter), num_tokens) if merges else model
 
 
@@ -196,7 +196,7 @@ def load_reference(
         merge: False keeps the adapter separate, so that the model rounds exactly as a policy that continues it.
     """
     settings = replace(settings, revision=start.revision)
-    model = load_policy(settings, start.path, dtype, device, num_tokens, dequantize=True)
+    model = load_policy(settings, start.path, dtype, device, num_tokens)
     if start.adapter is None:
         return model
     if merge and settings.quantization == "none":
