@@ -180,7 +180,8 @@ def _as_requested(run: RunRecord) -> RunRecord:
 def without_seed(run: RunRecord) -> str:
     """Identify a training run apart from its seed, and from options such as run_dir that do not change its result."""
     inputs = [content_of(run, option, None) for option in recorded_inputs(run.path, run.manifest)]
-    return _as_key([run.defining_options, inputs, *(run.manifest.get("rate_changes") or [])])
+    rates = [change for change in run.manifest.get("rate_changes") or [] if change["step"]]
+    return _as_key([run.defining_options, inputs, *rates])
 
 
 def _as_key(value: object) -> str:
