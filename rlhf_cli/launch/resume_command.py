@@ -23,10 +23,11 @@ def resuming_overrides(composed: Composed, run_dir: Path | None) -> list[str]:
 
 def tell_how_to_resume(stage: str, words: list[str], overrides: list[str], exit_code: int) -> None:
     """Advise after an interruption, and after a failure, whose own message may refer to "the same command"."""
+    advice = describe_overrides(["rlhf", stage, *words], stage, overrides, with_command=exit_code > 128)
     with suppress(OSError):  # a closed terminal must not change the exit code
         if exit_code > 128 and overrides:
-            tell(f"to resume, {describe_overrides(['rlhf', stage, *words], stage, overrides)}")
+            tell(f"to resume, {advice}")
         elif exit_code > 128:
             tell("run the same command to resume")
         elif exit_code == EXIT_FAILED and overrides:
-            tell(f"the same command resumes only if you {describe_overrides([], stage, overrides)}")
+            tell(f"the same command resumes only if you {advice}")

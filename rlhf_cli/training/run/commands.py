@@ -48,7 +48,7 @@ def next_commands(config: StageConfig, run_dir: Path, manifest: Mapping[str, Any
     return [shlex.join(["rlhf", *arguments]) for arguments in [*commands, ["report", place]]]
 
 
-def describe_overrides(words: list[str], stage: str, overrides: list[str]) -> str:
+def describe_overrides(words: list[str], stage: str, overrides: list[str], with_command: bool = True) -> str:
     """Return the advice to add overrides for one stage, with the whole command if it is known and has no secret.
 
     Args:
@@ -59,7 +59,7 @@ def describe_overrides(words: list[str], stage: str, overrides: list[str]) -> st
         prefix = ""
     added = [prefix + word for word in overrides]
     advice = f"add {shlex.join(added)}"
-    if not words or any("***" in masked(word) for word in words):
+    if not (with_command and words) or any("***" in masked(word) for word in words):
         return advice
     keys = {word.partition("=")[0] for word in added}
     kept = [word for word in words if word.lstrip("+~").partition("=")[0] not in keys]
