@@ -78,7 +78,8 @@ def seconds_by_hand(search, planned_split):
             continue
         if fits(needs):
             is_larger = planned_split and config.generation.vllm.tensor_parallel > planned_split
-            yield needs.seconds * (1.25 if is_larger else 1)
+            margin = search.workload.estimate(config, NODE.gpu_bytes).vllm_seconds() / 4 if is_larger else 0
+            yield needs.seconds + margin
 
 
 def grid_cases():
