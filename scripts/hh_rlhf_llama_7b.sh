@@ -4,8 +4,9 @@
 #
 #   MODEL=/models/llama-7b scripts/hh_rlhf_llama_7b.sh
 #   MODEL=/models/llama-7b ALIGN=raft scripts/hh_rlhf_llama_7b.sh train.seed=1 logging.wandb=true
+#   MODEL=/models/llama-7b sbatch --nodes=1 job.sh scripts/hh_rlhf_llama_7b.sh launch=slurm
 #
-# Under Slurm, submit it with the job script of docs/topics/clusters.md.
+# job.sh is the job script of docs/topics/clusters.md.
 #
 # Arguments override every training stage; SFT_ARGS, RM_ARGS, RAFT_ARGS and PPO_ARGS override one stage each.
 set -euo pipefail

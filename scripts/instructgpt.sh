@@ -3,8 +3,9 @@
 # Run it again to resume.
 #
 #   MODEL=EleutherAI/pythia-1.4b DEMOS=demos.jsonl RANKINGS=rankings.jsonl PROMPTS=prompts.jsonl TEXT=text.jsonl scripts/instructgpt.sh
+#   ... sbatch --nodes=2 job.sh scripts/instructgpt.sh launch=slurm
 #
-# Under Slurm, submit it with the job script of docs/topics/clusters.md.
+# job.sh is the job script of docs/topics/clusters.md.
 #
 # Arguments override every stage; SFT_ARGS, RM_ARGS and PPO_ARGS override one stage each.
 set -euo pipefail
