@@ -139,6 +139,16 @@ def test_a_reward_model_has_its_head_and_pad_token_in_every_file(family, tmp_pat
     assert not warnings
 
 
+@pytest.mark.parametrize("count", ["num_labels", "_num_labels"])
+def test_a_classifier_updates_the_label_count_of_its_base_quietly(count, base, result, warnings):
+    edit(base / "config.json", id2label={"0": "LABEL_0"}, label2id={"LABEL_0": 0}, **{count: 1})
+    model = load_reward_model(ReadModelConfig(), base, torch.float32, ["happy", "sad"], 0)
+    save_model(model.config, dict(model.state_dict()), result, load_tokenizer(base), None)
+    assert not warnings
+    assert read(result / "config.json")[count] == 2
+    assert_same_logits(result, model, AutoModelForSequenceClassification)
+
+
 def test_added_tokens_are_in_every_file_that_lists_them(base, result, warnings):
     (base / "tekken.json").write_text("{}")
     tokenizer = load_tokenizer(base)

@@ -15,8 +15,9 @@ from rlhf_cli.store.layout import CONFIG
 
 TEXT = "text_config"
 DTYPE_KEYS = ("torch_dtype", "dtype")
-# Not part of what was trained. The dtype and use_cache are set separately.
-IGNORED = ("_name_or_path", "transformers_version", "use_cache", *DTYPE_KEYS)
+LABEL_COUNTS = ("num_labels", "_num_labels")  # which follow id2label
+# Not part of what was trained. The dtype, use_cache and the label counts are set separately.
+IGNORED = ("_name_or_path", "transformers_version", "use_cache", *DTYPE_KEYS, *LABEL_COUNTS)
 REMOVED = object()
 
 
@@ -95,7 +96,7 @@ def _apply(stored: dict[str, Any], keys: tuple[str, ...], value: Any) -> None:
     else:
         section[key] = value
     if key == "id2label":
-        section.update({count: len(value) for count in ("num_labels", "_num_labels") if count in section})
+        section.update({count: len(value) for count in LABEL_COUNTS if count in section})
 
 
 def _set_dtype(stored: dict[str, Any], dtype: str) -> None:
