@@ -99,9 +99,13 @@ class Display:
             self._task = self._bar.add_task(self.title, total=total, completed=done, text="")
             self._bar.start()
 
-    def restart_clock(self) -> None:
-        """Leave the time since `start`, such as a first evaluation, out of the estimate of the time left."""
-        self._started = time.monotonic()
+    def restart_clock(self, spent_seconds: float = 0.0) -> None:
+        """Leave the time since `start`, such as a first evaluation, out of the estimate of the time left.
+
+        Args:
+            spent_seconds: The part of that time that belongs to the first step.
+        """
+        self._started = time.monotonic() - spent_seconds
 
     def step(self, done: int, metrics: Mapping[str, str]) -> None:
         """Show that `done` steps are finished, with metrics such as {"loss": "3.214"}."""

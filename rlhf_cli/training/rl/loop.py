@@ -235,8 +235,8 @@ class IterationLoop(Generic[StateT]):
                 self._evaluate_if_due()
                 if self.monitor.is_last:
                     break
-                if run.display is not None and state.iteration == first_iteration and not self.ahead:
-                    run.display.restart_clock()
+                if run.display is not None and state.iteration == first_iteration:
+                    run.display.restart_clock(self._seconds_ahead())
                 if not self.ahead:  # a separate evaluation is not part of the batch's rollout metrics
                     self.generator.counts = Counts()
                 self.clock.lap("other")
@@ -413,6 +413,11 @@ class IterationLoop(Generic[StateT]):
         self.ahead = generate(jobs)
         self._held_out_samples = [self.ahead.pop(key) for key in jobs]
         self.clock.lap("generate")
+
+    def _seconds_ahead(self) -> float:
+        """The next batch's part of the time of `_generate_ahead`, by its number of responses."""
+        num_generated = len(self.ahead) + len(self._held_out_samples)
+        return self.clock.seconds["generate"] * len(self.ahead) / max(1, num_generated)
 
     def _evaluate_if_due(self) -> None:
         """Evaluate if it is time to, then log the last iteration. Raises StopRequested; may then be called again."""

@@ -1,6 +1,9 @@
 """Held-out responses are generated together with the next batch, with the same results and exact resumes."""
 
+import re
+import time
 from dataclasses import replace
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -62,6 +65,29 @@ def run_observed(ranks, is_separate=False, is_sensitive=False, halts_at=None, **
     return sizes
 
 
+def first_time_left(ranks, **case):
+    """Return the first estimate on a clock by which a response takes a second, and scoring an evaluation an hour."""
+    run_jobs = driver.run_jobs
+    clock = mock.Mock(wraps=time)
+    clock.monotonic.return_value = 0.0
+
+    def generate(engine, workload, jobs, *args, **kwargs):
+        clock.monotonic.return_value += len(jobs)
+        return run_jobs(engine, workload, jobs, *args, **kwargs)
+
+    def evaluate(*_):
+        clock.monotonic.return_value += 3600
+
+    with (
+        mock.patch("rlhf_cli.reporting.display.time", clock),
+        mock.patch("rlhf_cli.training.rl.metrics.time", clock),
+        mock.patch("rlhf_cli.training.rl.loop.show_evaluation", evaluate),
+        mock.patch.object(driver, "run_jobs", generate),
+    ):
+        run_observed(ranks, **case)
+    return re.search(r"1/3 .* (\d+:\d\d:\d\d)", Path(f"{case['run_dir']}.said").read_text())[1]
+
+
 @pytest.fixture
 def run(stage, run_on_ranks, tmp_path):
     runs = Runs(stage, tmp_path, run_on_ranks, num_held_out=4)
@@ -120,6 +146,13 @@ def test_an_extended_run_trains_as_if_it_had_not_ended_with_an_evaluation(run, t
     sizes = [run("extended", *options, f"ppo.num_iterations={n}", is_sensitive=True) for n in (1, 2, 3)]
     assert sizes == [[12, 4], [8, 4], [12, 4]]
     assert rl_cases.equal(rl_cases.weights(tmp_path / "whole"), rl_cases.weights(tmp_path / "extended"))
+
+
+@pytest.mark.parametrize("is_separate", [False, True])
+def test_the_time_left_omits_the_first_evaluation(is_separate, run_on_ranks, tmp_path):
+    words = Runs("ppo", tmp_path, run_on_ranks, num_held_out=4).words(*GRPO, "logging.progress=lines")
+    case = {"stage": "ppo", "run_dir": str(tmp_path / "run"), "words": words, "is_separate": is_separate}
+    assert run_on_ranks(1, f"{__name__}:first_time_left", **case) == ["0:00:16"]  # two more batches of 8
 
 
 @pytest.mark.exhaustive
