@@ -86,9 +86,9 @@ class AlarmConfig(Options):
     reward_gain: FloatOrAuto = opt(
         UnsetFloat(2.0),
         "limit on the rise of a reward model's held-out score, in standard deviations of the initial policy's scores."
-        " It replaces the default KL limit: a policy that exceeds both it and kl_budget (25 if unset) raises an alarm"
-        " and is ineligible. auto = off, unless you set kl_budget: then 1, or 2 with greedy evaluations; 0 = no limit"
-        " on gain or KL. Unused with eval.select_by",
+        " It replaces the default KL limit: a policy that exceeds both it and kl_budget (at least 30 if unset) raises"
+        " an alarm and is ineligible. auto = off, unless you set kl_budget: then 1, or 2 with greedy evaluations;"
+        " 0 = no limit on gain or KL. Unused with eval.select_by",
         before=0.0,
         ge=0,
     )
