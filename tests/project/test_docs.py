@@ -133,8 +133,6 @@ def code_lines(page: Path) -> Iterator[tuple[int, str]]:
 def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     project = tmp_path / "project"
     assert main(["init", str(project)]) == 0
-    for name, text in re.findall(r"(?ms)^cat > (\S+) <<'END'\n(.*?)^END$", (ROOT / "README.md").read_text("utf-8")):
-        (project / name).write_text(text)
     write_guide_files(tmp_path)
     # The project's evaluations take their rewards from these runs.
     for experiment in ([], ["+experiment=brief"], ["size=gpus8"]):
