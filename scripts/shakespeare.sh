@@ -34,16 +34,17 @@ if [[ -n "$PRETRAINED" ]]; then # sized for distilgpt2 on a CPU
     ppo+=(lora=r16 lora.alpha=128 optim.lr=4e-4 ppo.num_iterations=24 ppo.ppo_epochs=1 ppo.num_mini_batches=4)
     raft+=(lora=r16 lora.alpha=128 optim.lr=4e-4 raft.num_iterations=6 raft.batch_size=32)
 fi
-rl=(model.path="$RUNS/sft" data.path="$PLAYS" "$happy" ${RL_SEED:+train.seed="$RL_SEED"})
+rl=(model.path="$RUNS/sft" data.path="$PLAYS" "$happy")
+seed=(${RL_SEED:+train.seed="$RL_SEED"}) # comes last, to override a seed for all stages
 suffix="${RL_SEED:+_$RL_SEED}"
 
 run rlhf sft "${sft[@]}" data.path="$PLAYS" run_dir="$RUNS/sft" "${SFT_WORDS[@]}" "$@"
 run rlhf rm "${classifier[@]}" model.path="$RUNS/sft" data.path="$LABELS" run_dir="$RUNS/mood" "${RM_WORDS[@]}" "$@"
 if [[ " $ALIGN " == *" ppo "* ]]; then
-    run rlhf ppo "${ppo[@]}" "${rl[@]}" run_dir="$RUNS/ppo$suffix" "${PPO_WORDS[@]}" "$@"
+    run rlhf ppo "${ppo[@]}" "${rl[@]}" run_dir="$RUNS/ppo$suffix" "${PPO_WORDS[@]}" "$@" "${seed[@]}"
 fi
 if [[ " $ALIGN " == *" raft "* ]]; then
-    run rlhf raft "${raft[@]}" "${rl[@]}" run_dir="$RUNS/raft$suffix" "${RAFT_WORDS[@]}" "$@"
+    run rlhf raft "${raft[@]}" "${rl[@]}" run_dir="$RUNS/raft$suffix" "${RAFT_WORDS[@]}" "$@" "${seed[@]}"
 fi
 
 policies="'$RUNS/sft'"

@@ -71,12 +71,12 @@ def test_every_stage_composes_and_reads_what_an_earlier_one_wrote(script: str, t
 
 
 def test_shakespeare_from_a_pretrained_model_with_another_rl_seed(tmp_path):
-    calls, _ = recorded(tmp_path, "shakespeare.sh", PRETRAINED="org/base", RL_SEED="2")
+    calls, _ = recorded(tmp_path, "shakespeare.sh", "train.seed=7", PRETRAINED="org/base", RL_SEED="2")
     configs = [compose(stage, tuple(words)).config for stage, *words in calls]
     runs = "runs/shakespeare_pretrained"
     assert [config.run_dir for config in configs] == [f"{runs}/{name}" for name in ("sft", "mood", "ppo_2", "raft_2")]
     assert [config.model.path for config in configs] == ["org/base", *[f"{runs}/sft"] * 3]
-    assert [config.train.seed for config in configs] == [0, 0, 2, 2]
+    assert [config.train.seed for config in configs] == [7, 7, 2, 2]
 
 
 @pytest.mark.parametrize(
