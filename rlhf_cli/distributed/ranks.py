@@ -8,7 +8,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from rlhf_cli.models.layout.sequence_shard import SequenceGroup
 
 T = TypeVar("T")
+Result = TypeVar("Result")
 # For ranks on several nodes to import their libraries and connect; a closed port should not take launch.timeout.
 CONNECT_SECONDS = 300.0
 HEARTBEAT_SECONDS = 10.0
@@ -244,6 +245,18 @@ def gather_objects(value: T) -> list[T]:
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
+
+
+def map_over_ranks(function: Callable[[T], Result], items: Sequence[T]) -> list[Result]:
+    """Return `function` of each item, on every rank. The ranks take the items in turn, so all must pass the same ones.
+
+    `function` must not contain a collective. A process without a process group computes all items itself.
+    """
+    world_size = dist.get_world_size() if dist.is_initialized() else 1
+    if world_size == 1:
+        return [function(item) for item in items]
+    by_rank = gather_objects([function(item) for item in items[dist.get_rank() :: world_size]])
+    return [by_rank[index % world_size][index // world_size] for index in range(len(items))]
 
 
 # --- work that may take longer than launch.timeout

@@ -36,6 +36,13 @@ def test_local_first(ranks: Ranks, tmp_path: Path) -> None:
 
 
 @pytest.mark.distributed
+def test_mapped_items_are_divided_and_keep_their_order(ranks: Ranks) -> None:
+    expected = ["a0", "b1", "c0", "d1", "e0"]
+    for count in (0, 1, 5):
+        assert distributed.map_over_ranks(lambda item: f"{item}{ranks.rank}", "abcde"[:count]) == expected[:count]
+
+
+@pytest.mark.distributed
 def test_long_work_outlasts_the_timeout(ranks: Ranks) -> None:
     def slow() -> str:
         time.sleep(4.5)
