@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -10,12 +9,12 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import Ranks, any_rank, gather_objects, long_work, out_of_memory
 from rlhf_cli.errors import DataError, RlhfError, RunFailed
+from rlhf_cli.reward.model.passes import texts_by_rank
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.shaping import Scores
@@ -83,10 +82,8 @@ def score_on_all_ranks(
 
 def own_calls(source: RewardSource, texts: Sequence[ScoredText], missing: list[int], ranks: Ranks) -> list[list[int]]:
     """The indices in each of this rank's calls of a source. Ranks take its `calls` in turn, or else single texts."""
-    if isinstance(source, ModelSource):  # it computes a prompt once for consecutive texts
-        num_rounds = max(1, math.ceil(len(missing) / (source.batch_size * ranks.world_size)))
-        batches = np.array_split(missing, num_rounds * ranks.world_size)
-        return [np.concatenate(batches[ranks.rank :: ranks.world_size]).tolist()]
+    if isinstance(source, ModelSource):
+        return [texts_by_rank(texts, missing, ranks.world_size)[ranks.rank]]
     calls = source.calls(texts) if hasattr(source, "calls") else None
     if calls is None:
         return [missing[ranks.rank :: ranks.world_size]]

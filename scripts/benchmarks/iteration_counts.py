@@ -24,7 +24,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from functools import cache, partial
-from itertools import groupby
+from itertools import groupby, zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -57,11 +57,10 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.models.recomputation import planned_recomputation
-from rlhf_cli.reward.distributed import own_calls
 from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
-from rlhf_cli.reward.model.passes import plan_passes
-from rlhf_cli.reward.model.source import ModelSource
+from rlhf_cli.reward.model.passes import pass_budget, plan_passes, texts_by_rank
+from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS
 from rlhf_cli.stages.ppo.update import mini_batches
 from rlhf_cli.stages.raft.rollout import PART
@@ -341,23 +340,25 @@ def count_fine_tuning(config: Any, selected: Sequence[Sample], num_trained: int)
 
 
 def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Phase:
-    """As `ModelSource.score` computes each rank's texts of a part. A response's last token stands for the EOS."""
-    source = ModelSource.__new__(ModelSource)
-    source.batch_size = config.reward.batch_size
-    longest = LONGEST_PROMPT + config.generation.max_new_tokens
-    passes: Passes = [[] for _ in range(WORLD_SIZE)]
-    for first in range(0, len(samples), PART):
-        part = list(range(len(samples)))[first : first + PART]
-        for rank, own in enumerate(passes):
-            (rows,) = own_calls(source, [], part, Ranks(rank, WORLD_SIZE, rank, torch.device("cpu")))
-            texts = [samples[row] for row in rows]
-            inputs = Inputs([[*text.prompt_ids.tolist(), *text.response_ids.tolist()] for text in texts], None, 0)
-            groups = [list(group) for _, group in groupby(range(len(rows)), [t.prompt_key for t in texts].__getitem__)]
-            for batch in plan_passes(inputs, groups, config.reward.batch_size, longest):
-                lengths = [len(inputs.token_ids[row]) for group in batch for row in group]
-                flat = flat_row(inputs, batch)
-                own.append(len(lengths) * max(lengths) if flat is None else len(flat.token_ids))
-    return reading(passes, count_tokens(samples, range(len(samples)), share_prompts=True), placement)
+    texts = [ScoredText(s.prompt_key.hex(), "", prompt_ids=s.prompt_ids, response_ids=s.response_ids) for s in samples]
+    rows = range(len(samples))
+    size = PART if config.stage == "raft" else len(rows)
+    rounds: list[tuple[int, ...]] = []
+    for first in rows[::size]:
+        by_rank = texts_by_rank(texts, rows[first : first + size], WORLD_SIZE)
+        rounds += zip_longest(*(reward_passes(config, [samples[row] for row in own]) for own in by_rank), fillvalue=0)
+    return reading(np.transpose(rounds).tolist(), count_tokens(samples, rows, share_prompts=True), placement)
+
+
+def reward_passes(config: Any, samples: Sequence[Sample]) -> Iterable[int]:
+    """The tokens in each pass of `ModelSource.score`. A response's last token stands for the EOS."""
+    inputs = Inputs([[*sample.prompt_ids.tolist(), *sample.response_ids.tolist()] for sample in samples], None, 0)
+    budget = pass_budget(inputs, config.reward.batch_size, LONGEST_PROMPT + config.generation.max_new_tokens, False)
+    shared = [list(run) for _, run in groupby(range(len(samples)), lambda row: samples[row].prompt_key)]
+    for groups in plan_passes(inputs, budget, shared):
+        lengths = [len(inputs.token_ids[row]) for group in groups for row in group]
+        flat = flat_row(inputs, groups)
+        yield len(lengths) * max(lengths) if flat is None else len(flat.token_ids)
 
 
 def checkpoint_seconds(config: Any, num_bytes: int, work_seconds: float) -> float:

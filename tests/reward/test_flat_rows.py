@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 
@@ -16,7 +17,7 @@ from rlhf_cli.options.schema import RewardConfig, build
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
-from rlhf_cli.reward.model.passes import plan_passes
+from rlhf_cli.reward.model.passes import pass_budget, plan_passes
 from rlhf_cli.reward.model.source import load_classifier
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
@@ -103,15 +104,29 @@ def test_the_row_holds_the_common_start_and_equal_responses_once():
     assert flat_row(inputs, [[0], [2]]) is None
 
 
-def test_no_pass_exceeds_the_memory_of_a_padded_batch():
+@pytest.mark.parametrize("shared", [[], [range(9), range(9, 10), range(10, 14)]])
+@pytest.mark.parametrize(("longest", "max_tokens"), [(6, 24), (10, 40), (20, 20)])
+def test_no_pass_exceeds_the_memory_of_a_padded_batch(shared, longest, max_tokens):
     """Four inputs of up to 10 tokens fit, or one of 20."""
-    inputs = Inputs([[0] * length for length in (3, 10, 4, 20, 5, 6, 7)], None, 0)
-    assert list(plan_passes(inputs, [[0, 1, 2], [3], [4, 5, 6]], 4, 10)) == [[[3]], [[1, 2, 0], [6]], [[5, 4]]]
-    assert list(plan_passes(inputs, [list(range(7))], 4, 10)) == [[[3]], [[1, 6, 5, 4]], [[2, 0]]]
+    random = np.random.default_rng(0)
+    for _ in range(20):
+        lengths = random.permutation([longest, *random.integers(1, longest, 13)])
+        inputs = Inputs([[row] * length for row, length in enumerate(lengths)], None, 0)
+        passes = list(map(np.concatenate, plan_passes(inputs, pass_budget(inputs, 4, 10, on_cpu=False), shared)))
+        assert sorted(np.concatenate(passes)) == list(range(14))
+        for rows in passes:
+            assert (sum(lengths[rows]) if shared else len(rows) * max(lengths[rows])) <= max_tokens
+
+
+@pytest.mark.parametrize(("batch_size", "on_cpu", "num_passes"), [(2, False, 1), (2, True, 3), (1, False, 6)])
+def test_short_inputs_fill_a_pass_on_a_gpu(batch_size, on_cpu, num_passes):
+    inputs = Inputs([[0] * length for length in (10, 2, 2, 2, 2, 2)], None, 0)
+    budget = pass_budget(inputs, batch_size, 10, on_cpu)
+    assert len(plan_passes(inputs, budget, [[row] for row in range(6)])) == num_passes
 
 
 def score_unevenly(ranks, path, placement):
-    """Only rank 0 probes in the first call, and only rank 1 in the second."""
+    """The ranks probe in different calls, and have different numbers of passes."""
     frozen = []
 
     def load(source, info, device):

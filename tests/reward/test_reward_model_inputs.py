@@ -135,7 +135,7 @@ def test_long_inputs_get_smaller_batches_than_the_plan_has(tmp_path, notice_hand
     embeddings.register_forward_pre_hook(lambda module, inputs: shapes.append(tuple(inputs[0].shape)))
     responses = ["yes " * length for length in [2] * 7 + [92] + [12] * 3]
     assert reward.score(["a"] * 11, responses) == [expected("a", response) for response in responses]
-    assert shapes == [(1, 100), (2, 20), (2, 20), (6, 10)]
+    assert shapes == [(1, 100), (5, 20), (5, 10)], "none is larger than the longest input alone"
     assert not notice_handler.notices
 
 

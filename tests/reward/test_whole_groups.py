@@ -108,9 +108,14 @@ def test_responses_per_call_spreads_whole_groups():
     assert reward.score(list("aabcc"), list("vwxyz")) == [3, 3, 3, 2, 2]
 
 
-def test_ranks_take_a_reward_models_batches_in_turn():
-    """Prompts that are ordered by length do not all go to one rank, and a batch keeps its group."""
-    source = mock.Mock(ModelSource, batch_size=2)
-    calls = [own_calls(source, [], list(range(8)), Ranks(rank, 2, rank, torch.device("cpu"))) for rank in range(2)]
-    assert calls == [[[0, 1, 4, 5]], [[2, 3, 6, 7]]]
-    assert own_calls(source, [], [], Ranks(0, 2, 0, torch.device("cpu"))) == [[]]
+def test_ranks_get_whole_groups_with_as_many_tokens_for_a_reward_model():
+    def calls(texts):
+        ranks = [Ranks(rank, 2, rank, torch.device("cpu")) for rank in range(2)]
+        return [own_calls(mock.Mock(ModelSource), texts, list(range(len(texts))), own) for own in ranks]
+
+    rows = list(zip("aabbccdd", (2, 2, 9, 5, 1, 3, 2, 2), strict=True))
+    from_file = [ScoredText(prompt, "x" * length) for prompt, length in rows]
+    generated = [ScoredText(prompt, "", prompt_ids=[0], response_ids=[0] * length) for prompt, length in rows]
+    assert calls(from_file) == calls(generated) == [[[2, 3]], [[0, 1, 4, 5, 6, 7]]]
+    assert calls(from_file[:2]) == [[[0]], [[1]]]
+    assert calls([]) == [[[]], [[]]]

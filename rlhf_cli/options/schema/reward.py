@@ -18,6 +18,10 @@ MOMENTS_HELP = (
     "the mean and standard deviation that reward.normalize uses; manifest: each reward model's own, stored by `rlhf"
     " rm`; initial: the total reward's in the first iteration; running: the total reward's in all iterations so far"
 )
+BATCH_HELP = (
+    "sequences per request to an http source, or per forward pass of a reward model; above 1, a pass may hold more"
+    " short sequences in the same memory"
+)
 
 
 @dataclass
@@ -390,7 +394,7 @@ class RewardConfig(Options):
         " total reward, as reward.moments selects",
     )
     clip: float | None = opt(None, "clip rewards to [-clip, clip] after normalization", gt=0)
-    batch_size: int = opt(16, "sequences per forward pass of a reward model, or per request to an http source", ge=1)
+    batch_size: int = opt(16, BATCH_HELP, ge=1)
 
     def check(self) -> Iterator[Problem]:
         if not self.sources:
@@ -441,8 +445,7 @@ class RewardConfig(Options):
 class RlRewardConfig(RewardConfig):
     batch_size: IntOrAuto = opt(
         UnsetInt(16),
-        "sequences per forward pass of a reward model, or per request to an http source; auto = 16, or fewer to fit"
-        " the GPU if there is no http source",
+        f"{BATCH_HELP}; auto = 16, or fewer to fit the GPU if there is no http source",
         ge=1,
         affects_result=False,
     )

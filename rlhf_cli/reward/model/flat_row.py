@@ -33,7 +33,7 @@ class FlatRow:
         num_own = [inputs.response_lengths[i] if inputs.response_lengths else 1 for i in group]
         limit = min(len(ids) - count for ids, count in zip(sequences, num_own, strict=True))
         shared = min(limit, common_length(min(sequences), max(sequences))) if len(group) > 1 else 0
-        if len(group) > 1 and any(image_token in ids[shared:] for ids in sequences):
+        if len(group) > 1 and image_token is not None and any(image_token in ids[shared:] for ids in sequences):
             for i in group:
                 self.add(inputs, [i], image_token)
             return
@@ -49,6 +49,13 @@ class FlatRow:
                 ends[suffix] = len(self.token_ids) - 1
             self.last[i] = ends[suffix]
         self.groups.append((shared, list(map(len, ends))))
+
+
+def flat_length(inputs: Inputs, group: Sequence[int], image_token: int | None) -> int:
+    """The tokens that a group adds to a row."""
+    row = FlatRow()
+    row.add(inputs, group, image_token)
+    return len(row.token_ids)
 
 
 def flat_row(inputs: Inputs, groups: Sequence[Sequence[int]], image_token: int | None = None) -> FlatRow | None:

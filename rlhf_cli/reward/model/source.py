@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from itertools import groupby
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 import transformers
@@ -44,7 +45,7 @@ from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
 from rlhf_cli.reward.model.info import RewardModelInfo, source_errors
 from rlhf_cli.reward.model.inputs import Inputs
-from rlhf_cli.reward.model.passes import ROW_TOKENS, plan_passes
+from rlhf_cli.reward.model.passes import ROW_TOKENS, pass_budget, plan_passes
 from rlhf_cli.reward.model.reader import ModelReader
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
 from rlhf_cli.store.artifacts import OWN_CLASS
@@ -143,12 +144,13 @@ class ModelSource:
         self._count_truncated(inputs)
         check_untested_model(self.model)
         scores = [0.0] * len(texts)
-        shares = self._shares(inputs)
-        runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)) if shares else i)
+        runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)))
+        shared = [list(run) for _, run in runs] if self._shares(inputs) else []
         image_token = self.info.processor.token_id if inputs.images else None
-        for groups in plan_passes(inputs, [list(run) for _, run in runs], self.batch_size, self.row_tokens):
+        budget = pass_budget(inputs, self.batch_size, self.row_tokens, self.device.type == "cpu")
+        for groups in plan_passes(inputs, budget, shared, image_token):
             rows = [row for group in groups for row in group]
-            flat = flat_row(inputs, groups, image_token) if shares else None
+            flat = flat_row(inputs, groups, image_token) if shared else None
             logits = self._logits(inputs, rows, flat).float()
             label = self.info.label
             values = logits[:, 0] if label is None else self.measure(logits, label)
@@ -196,17 +198,14 @@ class ModelSource:
             last = as_tensor([flat.last[row] for row in rows])
             options |= {"last": last, "rows": torch.zeros_like(last), "images": tuple(flat.images)}
             options |= PrefixLayout(flat.groups, self.device).model_inputs(self.device)
-            return self._scores(as_tensor([flat.token_ids]), as_tensor([flat.positions]), **options)
-        pad = lambda lists, value: pad_sequence(
-            [torch.tensor(lists[row], dtype=torch.int64) for row in rows], batch_first=True, padding_value=value
-        ).to(self.device)
-        input_ids = pad(inputs.token_ids, self.pad_id or 0)
+            return self._scores(self._padded([flat.token_ids]), self._padded([flat.positions]), **options)
+        input_ids = self._padded([inputs.token_ids[row] for row in rows], self.pad_id or 0)
         lengths = torch.tensor([len(inputs.token_ids[row]) for row in rows], device=self.device)
         positions = torch.arange(input_ids.shape[1], device=self.device).expand_as(input_ids)
         if self.reads_last_token:  # no mask: causal attention never looks at the padding behind
             images = tuple(image for row in rows for image in inputs.images.get(row, ()))
             return self._scores(input_ids, positions, last=lengths - 1, images=images, **options)
-        types = {} if inputs.type_ids is None else {"token_type_ids": pad(inputs.type_ids, 0)}
+        types = {"token_type_ids": self._padded([inputs.type_ids[row] for row in rows])} if inputs.type_ids else {}
         mask = (positions < lengths[:, None]).long()
         logits = getattr(self.model(input_ids=input_ids, attention_mask=mask, **types), "logits", None)
         shape = (len(rows), max(1, len(self.info.labels)))
@@ -214,6 +213,11 @@ class ModelSource:
             found = f"logits of shape {tuple(logits.shape)}" if isinstance(logits, Tensor) else "no logits"
             raise ModelError(f"{self.info.key}: {self.config.path} returns {found} instead of {shape}. {OWN_CLASS}")
         return logits.reshape(shape)
+
+    def _padded(self, lines: Sequence[list[int]], value: int = 0) -> Tensor:
+        """(N, T) on the device. NumPy reads a list several times as fast as torch."""
+        tensors = [torch.from_numpy(np.array(line, np.int64)) for line in lines]
+        return pad_sequence(tensors, batch_first=True, padding_value=value).to(self.device)
 
     def _scores(self, input_ids: Tensor, position_ids: Tensor, **options: Any) -> Tensor:
         scores: Tensor = self.model(input_ids=input_ids, position_ids=position_ids, **options)
