@@ -190,7 +190,7 @@ class Sample:
 
     @property
     def num_sampled(self) -> int:
-        return int(self.loss_mask.sum())
+        return int(np.count_nonzero(self.loss_mask))
 
     @property
     def text_ids(self) -> np.ndarray:

@@ -9,12 +9,16 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from functools import partial
 from itertools import chain
+from typing import Any
 
 import numpy as np
 
 Sample = Sequence[Hashable] | np.ndarray
+Ngrams = Counter[tuple[Hashable, ...]]
+Map = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]  # `map`, or one that divides the work
 
 SEPARATORS: frozenset[Hashable] = frozenset(("\n", " ", ",", "."))
 """Tokens that structure a text; a policy that chases single words of a reward model drops them."""
@@ -70,13 +74,17 @@ def msttr(samples: Iterable[Sample], window: int = 100) -> float:
     return sum(len(set(tokens[s : s + window])) for s in starts) / (window * max(1, len(starts)))
 
 
-def repetition(samples: Iterable[Sample], n: int = 4) -> float:
+def repetition(samples: Iterable[Sample], n: int = 4, map_samples: Map = map) -> float:
     """Share of a sample's n-grams that repeat an earlier one, averaged over the samples with at least n tokens.
 
     seq-rep-n of Welleck et al. (arXiv 1908.04319, section 6.1), with their n.
     """
-    counts = [_frequencies([sample], n) for sample in samples if len(sample) >= n]
-    return sum(1 - len(c) / int(c.sum()) for c in counts) / max(1, len(counts))
+
+    def repeated_fraction(sample: Sample) -> float:
+        return 1 - len(_frequencies([sample], n)) / (len(sample) - n + 1)
+
+    counted = [sample for sample in samples if len(sample) >= n]
+    return sum(map_samples(repeated_fraction, counted)) / max(1, len(counted))
 
 
 def overlap(samples: Sequence[Sample], n: int = 4) -> float:
@@ -91,36 +99,38 @@ def overlap(samples: Sequence[Sample], n: int = 4) -> float:
     return sum(fractions) / max(1, len(fractions))
 
 
-def self_bleu(groups: Iterable[Sequence[Sample]], max_n: int = 4) -> float:
+def self_bleu(groups: Iterable[Sequence[Sample]], max_n: int = 4, map_groups: Map = map) -> float:
     """Mean BLEU of each sample against the others of its group (the answers to one prompt); high = all alike.
 
     Zhu et al., arXiv 1802.01886, there over the whole corpus. Groups of one sample are left out. BLEU of one sentence,
     with one added to counts of n-grams from n = 2 on, so that short texts have a score (Lin & Och 2004).
     """
-    scores = [
-        _sentence_bleu(sample, [*group[:i], *group[i + 1 :]], max_n)
-        for group in groups
-        if len(group) > 1
-        for i, sample in enumerate(group)
-    ]
+    compared = [group for group in groups if len(group) > 1]
+    scores = list(chain.from_iterable(map_groups(partial(_bleu_in_group, max_n=max_n), compared)))
     return sum(scores) / max(1, len(scores))
 
 
-def _sentence_bleu(sample: Sample, references: Sequence[Sample], max_n: int) -> float:
-    """BLEU (Papineni et al. 2002): the brevity penalty looks at the reference nearest in length, the shorter of two."""
-    if not len(sample):
-        return 0.0
+def _bleu_in_group(group: Sequence[Sample], max_n: int) -> list[float]:
+    ngrams = [[_ngrams([sample], n) for n in range(1, max_n + 1)] for sample in group]
+    return [_sentence_bleu(own, ngrams[:i] + ngrams[i + 1 :]) for i, own in enumerate(ngrams)]
+
+
+def _sentence_bleu(sample: Sequence[Ngrams], references: Sequence[Sequence[Ngrams]]) -> float:
+    """BLEU (Papineni et al. 2002) of texts that are given by their n-grams, from n = 1 on.
+
+    The brevity penalty looks at the reference nearest in length, the shorter of two.
+    """
     log_precision = 0.0
-    for n in range(1, max_n + 1):
-        counts, allowed = _ngrams([sample], n), Counter[tuple[Hashable, ...]]()
-        for reference in references:
-            allowed |= _ngrams([reference], n)
-        matches, total, extra = (counts & allowed).total(), counts.total(), int(n > 1)
+    for n, (counts, *others) in enumerate(zip(sample, *references, strict=True), 1):
+        shared = {gram for other in others for gram in counts.keys() & other.keys()}
+        matches = sum(min(counts[gram], max(other[gram] for other in others)) for gram in shared)
+        extra = int(n > 1)
         if matches + extra == 0:
             return 0.0
-        log_precision += math.log((matches + extra) / (total + extra)) / max_n
-    nearest = min((len(r) for r in references), key=lambda length: (abs(length - len(sample)), length))
-    return math.exp(log_precision + min(0.0, 1 - nearest / len(sample)))
+        log_precision += math.log((matches + extra) / (counts.total() + extra)) / len(sample)
+    length = sample[0].total()
+    nearest = min((reference[0].total() for reference in references), key=lambda other: (abs(other - length), other))
+    return math.exp(log_precision + min(0.0, 1 - nearest / length))
 
 
 def _frequencies(samples: Iterable[Sample], n: int) -> np.ndarray:
@@ -129,24 +139,29 @@ def _frequencies(samples: Iterable[Sample], n: int) -> np.ndarray:
     corpus = [sample for sample in samples if len(sample) >= n]
     if not corpus or not all(isinstance(sample, np.ndarray) and sample.dtype.kind == "i" for sample in corpus):
         return np.fromiter(_ngrams(corpus, n).values(), np.int64)
-    tokens = np.concatenate([np.asarray(sample, np.int64) for sample in corpus])
+    tokens = np.concatenate([np.asarray(sample) for sample in corpus])
     tokens -= tokens.min()
     base = int(tokens.max()) + 1
-    # An n-gram becomes one number whose digits are its tokens.
-    keys = tokens
+    # An n-gram becomes one number whose digits are its tokens. Copies would take longer than the sorting.
+    keys = tokens.astype(np.int64) if n > 1 else tokens
     for offset in range(1, n):
         if (int(keys.max()) + 1) * base >= 2**63:
             keys = np.unique(keys, return_inverse=True)[1]
-        keys = keys[:-1] * base + tokens[offset:]
+        keys = keys[:-1]
+        keys *= base
+        keys += tokens[offset:]
     boundaries = np.cumsum([len(sample) for sample in corpus[:-1]], dtype=np.int64)
     crossing = (boundaries[:, None] - np.arange(1, n)).ravel()
-    return np.unique(np.delete(keys, crossing), return_counts=True)[1]
+    keys[crossing] = -1
+    keys.sort()
+    keys = keys[len(crossing) :]
+    return np.diff(np.flatnonzero(np.concatenate([[True], keys[1:] != keys[:-1], [True]])))
 
 
-def _ngrams(samples: Iterable[Sample], n: int) -> Counter[tuple[Hashable, ...]]:
+def _ngrams(samples: Iterable[Sample], n: int) -> Ngrams:
     """n-gram -> how often it occurs."""
     assert n >= 1, n
-    counts: Counter[tuple[Hashable, ...]] = Counter()
+    counts: Ngrams = Counter()
     for sample in samples:
         counts.update(zip(*(sample[i:] for i in range(n)), strict=False))
     return counts

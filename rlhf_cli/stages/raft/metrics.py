@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from rlhf_cli.common.stats.means import mean_of
+from rlhf_cli.distributed.ranks import map_over_ranks
 from rlhf_cli.ops.diversity import distinct_n, msttr, ngram_entropy, self_bleu, unique_n
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.reporting.tables import kl_cell
@@ -64,7 +65,7 @@ def sample_metrics(selection: Selection, config: RaftConfig) -> dict[str, float]
     """The raft/... metrics of an iteration: rewards, discarded responses, the KL in nats per response, and diversity.
 
     As in the paper, diversity is that of the first response to each prompt, without end tokens. A mean over no
-    responses is NaN.
+    responses is NaN. All ranks call it.
     """
     scores = selection.scores
     own = list(first_responses(config))
@@ -97,5 +98,5 @@ def sample_metrics(selection: Selection, config: RaftConfig) -> dict[str, float]
         "raft/entropy_1": ngram_entropy(tokens, 1),
         "raft/entropy_2": ngram_entropy(tokens, 2),
         "raft/distinct_2_selected": distinct_n([texts[i] for i in chosen.tolist()], 2) if len(chosen) else math.nan,
-        "raft/self_bleu": self_bleu(compared) if num_compared > 1 else math.nan,
+        "raft/self_bleu": self_bleu(compared, map_groups=map_over_ranks) if num_compared > 1 else math.nan,
     }

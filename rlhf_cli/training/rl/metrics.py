@@ -12,6 +12,7 @@ import numpy as np
 from torch import nn
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.distributed.ranks import map_over_ranks
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.models.trainable import multiplied_parameters
@@ -31,7 +32,7 @@ def reward_metrics(scores: Scores, rows: Sequence[int] | slice = slice(None)) ->
 
 
 def text_metrics(samples: Sequence[Sample], tokenizer: Any, vocab_size: int) -> dict[str, float]:
-    """text/...: length in tokens, how responses end, diversity, separators, repetition; ends are not counted."""
+    """text/...: length, endings, diversity, separators and repetition, without end tokens. All ranks call it."""
     tokens = [sample.text_ids for sample in samples]
     is_separator = _separator_mask(tokenizer, vocab_size)
     count = len(samples)
@@ -44,7 +45,7 @@ def text_metrics(samples: Sequence[Sample], tokenizer: Any, vocab_size: int) -> 
         "text/distinct_2": distinct_n(tokens, 2),
         "text/adjusted_distinct_1": expectation_adjusted_distinct(tokens, 1, vocab_size),
         "text/separator_ratio": sum(int(is_separator[row].sum()) for row in tokens) / max(1, sum(map(len, tokens))),
-        "text/repetition": repetition(tokens),
+        "text/repetition": repetition(tokens, map_samples=map_over_ranks),
         "text/blank_rate": sum(not sample.text.strip() for sample in samples) / count,
     }
 

@@ -78,9 +78,9 @@ class HeldOutPrompts:
         scores, metrics = record_evaluation(self.config, state, state.iteration, by_source, responses, kl)
         values = state.evaluations[-1]["values"]
         selected_by = self.config.selection.measure if self.config.selection else None
+        assert state.eval_baseline is not None
+        signs = count_signs(responses, state.eval_baseline).by_response
         if self.passes.run.ranks.is_main:
-            assert state.eval_baseline is not None
-            signs = count_signs(responses, state.eval_baseline).by_response
             numbers = value_columns(self.config, state.evaluations[-1], state.evaluations[0])
             columns: dict[str, Sequence[object]] = {**numbers, "signs": signs, **self.subsets}
             rows = response_rows(self.config, models.format, samples, scores, columns)

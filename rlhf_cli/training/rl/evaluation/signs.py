@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import chain, islice
 from statistics import fmean
 from typing import NamedTuple, TypedDict
 
+from rlhf_cli.distributed.ranks import map_over_ranks
 from rlhf_cli.ops.diversity import repetition
 from rlhf_cli.reward.shaping import Response
 
@@ -24,7 +26,7 @@ RARE_PHRASE = 0.02  # of the initial responses; rarer phrases are not stored
 # In scripts without spaces (Thai, Lao, Burmese, Khmer, Japanese and Chinese), each character counts as a word.
 UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 MARKS = "\u0300-\u036f\u064b-\u065f\u0900-\u0dff'’"  # accents and vowel signs, which \w does not match
-WORD = re.compile(rf"[{UNSPACED}]|\w(?:[^\W{UNSPACED}]|[{MARKS}])*")
+WORD = re.compile(rf"[{UNSPACED}]|\w(?:[^\W{UNSPACED}]+|[{MARKS}])*")
 
 
 class Sign(NamedTuple):
@@ -70,9 +72,9 @@ class SignCounts(NamedTuple):
 
 
 def baseline_of(responses: Sequence[Response]) -> Baseline:
-    """Measure the initial policy's responses."""
-    shared = _shared_phrases([_phrases(response.text) for response in responses])
-    signs = [_own_signs(response) for response in responses]
+    """Measure the initial policy's responses. All ranks call it."""
+    shared = _shared_phrases(map_over_ranks(_phrases, responses))
+    signs = map_over_ranks(_own_signs, responses)
     return Baseline(
         signs={name: fmean(name in own for own in signs) for name in SIGNS},
         phrases={phrase: shared[phrase] for phrase in sorted(shared) if shared[phrase] >= RARE_PHRASE},
@@ -80,13 +82,13 @@ def baseline_of(responses: Sequence[Response]) -> Baseline:
 
 
 def count_signs(responses: Sequence[Response], baseline: Baseline) -> SignCounts:
-    """Compare responses with the initial policy's.
+    """Compare responses with the initial policy's. All ranks call it.
 
     The shared phrase is the one that has spread most, so an opening that all responses always had hides no new one.
     """
-    signs = [_own_signs(response) for response in responses]
+    signs = map_over_ranks(_own_signs, responses)
     rises = {name: fmean(name in own for own in signs) - baseline["signs"][name] for name in SIGNS}
-    phrases = [_phrases(response.text) for response in responses]
+    phrases = map_over_ranks(_phrases, responses)
     spread = ((now - baseline["phrases"].get(text, 0.0), text) for text, now in _shared_phrases(phrases).items())
     rises[PHRASE], phrase = max(spread, default=(0.0, ""))
     for own, own_phrases in zip(signs, phrases, strict=True):
@@ -108,19 +110,18 @@ def _own_signs(response: Response) -> list[str]:
         LOOPS: repetition([response.text_ids], n) > LOOP_REPETITION,
         BLANK: not response.text.strip(),
         UNFINISHED: not response.is_finished,
-        SHORT: len(WORD.findall(response.text)) < PHRASE_WORDS,
+        SHORT: len(list(islice(WORD.finditer(response.text), PHRASE_WORDS))) < PHRASE_WORDS,
     }
     return [name for name, is_shown in has_sign.items() if is_shown]
 
 
-def _phrases(text: str) -> set[str]:
-    words = WORD.findall(text.lower())
-    return set(map(" ".join, zip(*(words[start:] for start in range(PHRASE_WORDS)), strict=False)))
+def _phrases(response: Response) -> list[str]:
+    """Return each phrase of a response once."""
+    words = WORD.findall(response.text.lower())
+    return list(dict.fromkeys(map(" ".join, zip(*(words[start:] for start in range(PHRASE_WORDS)), strict=False))))
 
 
-def _shared_phrases(by_response: Sequence[set[str]]) -> dict[str, float]:
+def _shared_phrases(by_response: Sequence[list[str]]) -> dict[str, float]:
     """Return the fraction of the responses with each phrase that at least two of them have."""
-    counts = Counter[str]()
-    for phrases in by_response:
-        counts.update(phrases)
+    counts = Counter(chain.from_iterable(by_response))
     return {phrase: count / len(by_response) for phrase, count in counts.items() if count > 1}
