@@ -8,7 +8,7 @@ Shapes: R responses, T sampled tokens of the longest.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.ops.masks import masked_mean, masked_sum
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.training.rl.passes import ForwardPasses
 
@@ -32,6 +31,7 @@ MAX_CHECKED = 16
 # Of the built-in engine's gap. In fp32, further digits depend on its batches, and thus on ranks and restarts.
 DECIMALS = 4
 BISECTIONS = 20
+NO_TOKENS = np.zeros(0, np.float32)
 
 NAMES = {"own": "the built-in engine", "vllm": "vLLM"}
 ADVICE = {
@@ -76,11 +76,12 @@ class EngineCheck:
     def __init__(self, passes: ForwardPasses, samples: Sequence[Sample], iteration: int, gets_logprobs: bool = False):
         self._engine = passes.models.engine_name
         self._sampling = sampling = passes.config.generation
-        self._reported, self._is_current = _reported_logprobs(samples, iteration)
+        self._reported = [NO_TOKENS if sample.logprobs is None else sample.logprobs for sample in samples]
+        self._is_current = [(NO_TOKENS if s.versions is None else s.versions) == iteration for s in samples]
         self._of_sample: EngineGap | None = None
         # vLLM reports the probabilities after top_k and top_p, and the built-in engine those before.
         is_filtered = self._engine == "vllm" and (sampling.top_k > 0 or sampling.top_p < 1)
-        rows = checked_rows(self._is_current.sum(1).numpy())
+        rows = checked_rows(np.array([np.count_nonzero(is_current) for is_current in self._is_current]))
         if rows and (is_filtered or not gets_logprobs):
             logprobs, entropy = passes.logprobs_and_entropy([samples[row] for row in rows])
             allowed = filter_allowance(entropy, sampling.top_k, sampling.top_p) if is_filtered else None
@@ -92,34 +93,31 @@ class EngineCheck:
         Args:
             logprobs: Of the responses `rows`, under the policy before the update and at the sampling temperature.
         """
-        if logprobs is None or not self._is_current[list(rows)].any():
+        if logprobs is None or not any(self._is_current[row].any() for row in rows):
             return self._of_sample
         gap = self._compare(logprobs, list(rows), None)
         return gap if self._of_sample is None else gap._replace(is_wrong=self._of_sample.is_wrong)
 
     def _compare(self, logprobs: Tensor, rows: list[int], allowed: Tensor | None) -> EngineGap:
         """Compare the responses `rows`. The engine's values may exceed `logprobs` by `allowed`, of the same shape."""
-        width = logprobs.shape[1]
-        keep_mask = self._is_current[rows, :width]
-        difference = self._reported[rows, :width] - logprobs
-        mean = masked_mean(difference.abs(), keep_mask).item()
+        masks = [self._is_current[row] for row in rows]
+        reported = _kept_tokens((self._reported[row] for row in rows), masks)
+        difference = reported - _kept_tokens(logprobs.numpy(), masks)
+        unexplained = difference.abs()
+        mean = unexplained.mean().item()
         if not math.isfinite(mean):
             return EngineGap(self._engine, None, True)
-        unexplained = difference.abs() if allowed is None else torch.maximum(difference - allowed, -difference)
-        limit = MAX_GAP * max(MIN_TOKENS, int(keep_mask.sum())) * max(1.0, MIN_TEMPERATURE / self._sampling.temperature)
-        is_wrong = masked_sum(unexplained.clamp(min=0), keep_mask).item() > limit
+        if allowed is not None:
+            unexplained = torch.maximum(difference - _kept_tokens(allowed.numpy(), masks), -difference).clamp(min=0)
+        limit = MAX_GAP * max(MIN_TOKENS, len(difference)) * max(1.0, MIN_TEMPERATURE / self._sampling.temperature)
+        is_wrong = unexplained.sum().item() > limit
         return EngineGap(self._engine, round(mean, DECIMALS) if self._engine == "own" else mean, is_wrong)
 
 
-def _reported_logprobs(samples: Sequence[Sample], iteration: int) -> tuple[Tensor, Tensor]:
-    """Return the engine's log-probabilities, and True for those of the current weights; (R, T) each."""
-    reported = np.zeros((len(samples), max(sample.num_sampled for sample in samples)), np.float32)
-    is_current = np.zeros(reported.shape, np.bool_)
-    for row, sample in enumerate(samples):
-        if sample.logprobs is not None:
-            reported[row, : len(sample.logprobs)] = sample.logprobs
-            is_current[row, : len(sample.logprobs)] = sample.versions == iteration
-    return torch.from_numpy(reported), torch.from_numpy(is_current)
+def _kept_tokens(by_response: Iterable[np.ndarray], masks: Sequence[np.ndarray]) -> Tensor:
+    """Join the values that each response's mask keeps. Padding after the mask's end is dropped."""
+    kept = [values[: len(mask)][mask] for values, mask in zip(by_response, masks, strict=True)]
+    return torch.from_numpy(np.concatenate(kept))
 
 
 def checked_rows(num_tokens: np.ndarray) -> list[int]:
