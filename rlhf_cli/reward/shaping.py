@@ -262,7 +262,7 @@ def _peer_groups(plan: ScorePlan, responses: Sequence[Response], is_held_out: bo
 def _apply_rules(plan: ScorePlan, responses: Sequence[Response], keep_mask: Tensor) -> _RuleResults:
     """Match the responses in `keep_mask`, (N,), against the plan's rules."""
     matched = [
-        matched_rules(plan.rules, response.text, response.num_text_tokens) if is_kept else {}
+        matched_rules(plan.rules, response.text, response.num_text_tokens) if is_kept and plan.rules else {}
         for response, is_kept in zip(responses, keep_mask.tolist(), strict=True)
     ]
     lowest_scores = []

@@ -18,7 +18,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from itertools import groupby, pairwise
 from numbers import Real
 from pathlib import Path
@@ -416,23 +416,32 @@ def _with_reasoning_marked(text: ScoredText, format: ResponseFormat) -> ScoredTe
     assert text.prompt_ids is not None
     if not isinstance(text.prompt, str) and text.prompt[-1].is_prefill:
         return text
-    tail = format.tokenizer.decode(text.prompt_ids[-PROMPT_TAIL_TOKENS:].tolist())
+    tail = _decoded(format, tuple(text.prompt_ids[-PROMPT_TAIL_TOKENS:].tolist()))
     if opening := opening_in_tokens(tail):
         own_end = text.plain_prompt.rstrip()[-len(opening.strip()) - 4 :]  # the tag and what precedes it
         if opening_in_tokens(own_end) and tail.rstrip().endswith(own_end):  # a function sees the tag in the prompt
             return replace(text, starts_in_reasoning=True)
         return replace(text, response=opening + text.response, opening=opening)
-    block = renderer_for(format.template, format.tokenizer.special_tokens_map).reasoning_block
-    mark = block.opening.strip()
+    mark, closing = _reasoning_marks(format)
     opening = tail[tail.rindex(mark) :] if tail.rstrip().endswith(mark) else ""
     if mark in BLOCKS or not (opening or text.response.lstrip().startswith(mark)):
         return text
-    return replace(text, response=opening + text.response, opening=opening, own_marks=(mark, block.closing.strip()))
+    return replace(text, response=opening + text.response, opening=opening, own_marks=(mark, closing))
 
 
-def stored_response(sample: Sample, format: ResponseFormat) -> dict[str, Any]:
+@lru_cache(maxsize=1)  # the responses to a prompt are consecutive
+def _decoded(format: ResponseFormat, token_ids: tuple[int, ...]) -> str:
+    return format.tokenizer.decode(list(token_ids))
+
+
+@lru_cache(maxsize=1)
+def _reasoning_marks(format: ResponseFormat) -> tuple[str, str]:
+    block = renderer_for(format.template, format.tokenizer.special_tokens_map).reasoning_block
+    return block.opening.strip(), block.closing.strip()
+
+
+def stored_response(sample: Sample, text: ScoredText) -> dict[str, Any]:
     """The columns of a response in a file in samples/, from which `rlhf score` gets the text that training scored."""
-    text = scored_response(sample, format)
     return {"response": text.response if sample.episode is None else sample.value, **text.mark_columns}
 
 

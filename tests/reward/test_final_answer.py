@@ -98,7 +98,7 @@ def test_an_answer_counts_only_after_the_reasoning(tmp_path, source, opening, cl
     samples, format = generated(tmp_path, row, template(opening, closing, opens), responses)
     assert scores({"type": source}, tmp_path, samples, format) == [0, 1, 0]
 
-    rows = [sample.prompt_columns | response_row(sample, stored_response(sample, format)) for sample in samples]
+    rows = [s.prompt_columns | response_row(s, stored_response(s, scored_response(s, format))) for s in samples]
     assert [text.final_answer for text in through_a_file(tmp_path, rows)] == ["", "4", "3"], "as RAFT stores them"
     assert [sample_of(samples[0].prompt, json.loads(json.dumps(row))).text for row in rows] == responses
 

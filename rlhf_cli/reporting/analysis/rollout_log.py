@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,19 @@ def describe_limit(max_mb: float) -> tuple[str, str]:
     """The row of a dry run."""
     stored = f"in rollouts/, at most {max_mb:,g} MB spread over the run" if max_mb else "none in rollouts/"
     return "stored responses", f"{stored} (logging.max_rollouts_mb)"
+
+
+def group_text(run_dir: Path, iteration: int, rows: Iterable[Row]) -> str:
+    """Return the lines of a group, and keep its images. If that fails, the group is dropped with a warning."""
+    try:
+        return json_lines({"iteration": iteration} | row for row in with_kept_images(rows, run_dir))
+    except (OSError, DataError) as error:
+        _warn_of_failure(iteration, error)
+        return ""
+
+
+def _warn_of_failure(iteration: int, error: Exception) -> None:
+    notify("write_failed", f"responses of iteration {iteration} were not stored: {error}", subject=ROLLOUTS)
 
 
 class RolloutLog:
@@ -43,27 +55,26 @@ class RolloutLog:
             else:
                 self.num_bytes += path.stat().st_size
 
-    def write(self, iteration: int, rows: Iterable[Row]) -> None:
-        """Store the rows of an iteration, in which those of a group are consecutive. A failure is only a warning."""
+    def write(self, iteration: int, groups: Iterable[str]) -> None:
+        """Store an iteration, given the `group_text` of each of its groups. A failure is only a warning."""
         if not self.max_bytes:
             return
         allowed = self.max_bytes * iteration / self.num_iterations
         total = self.num_bytes
         parts = []
+        for text in filter(None, groups):
+            size = len(text.encode())
+            if total >= allowed or total + size > self.max_bytes:
+                notify("rollouts_omitted", self._describe_omission(iteration, size), subject=ROLLOUTS)
+                break
+            parts.append(text)
+            total += size
         try:
-            for _, group in groupby(rows, lambda row: row["group"]):
-                text = json_lines({"iteration": iteration} | row for row in with_kept_images(group, self.run_dir))
-                size = len(text.encode())
-                if total >= allowed or total + size > self.max_bytes:
-                    notify("rollouts_omitted", self._describe_omission(iteration, size), subject=ROLLOUTS)
-                    break
-                parts.append(text)
-                total += size
             if parts:
-                write_text(rollout_path(self.run_dir, iteration), "".join(parts))
+                write_text(rollout_path(self.run_dir, iteration), parts)
                 self.num_bytes = total
-        except (OSError, DataError) as error:
-            notify("write_failed", f"the responses of iteration {iteration} were not stored: {error}", subject=ROLLOUTS)
+        except OSError as error:
+            _warn_of_failure(iteration, error)
 
     def _describe_omission(self, iteration: int, group_bytes: int) -> str:
         """What the limit costs. An extended run may have used most or all of it already."""

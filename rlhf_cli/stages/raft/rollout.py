@@ -24,7 +24,7 @@ from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.storage import Row
-from rlhf_cli.stages.raft.selection import OWN, Selection, select, selection_of, to_rows
+from rlhf_cli.stages.raft.selection import OWN, Selection, row_builder, select, selection_of
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs
 from rlhf_cli.store.manifest import read_manifest
@@ -34,9 +34,10 @@ from rlhf_cli.training.rl.engine_check import EngineCheck, EngineGap
 from rlhf_cli.training.rl.generation import response_limits
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.passes import num_kl_samples
+from rlhf_cli.training.rl.samples import consecutive_groups, serialized_by_ranks
 from rlhf_cli.training.run.session import Run
 
-PART = 256  # responses that are scored and stored between two checks for a stop request
+PART = 256  # responses that are scored and stored together; see `_stored_parts`
 
 
 def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selection:
@@ -89,9 +90,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             by_source = _score_by_policy(loop, samples)
     kl, ref_logprobs, gap = _measure(loop, config, samples)
     selection = select(config, samples, by_source, kl, ref_logprobs, moments)._replace(gap=gap)
-    if run.ranks.is_main:
-        store.finish(to_rows(selection, config, loop.models.format), loop.models.rewards.export_stats(), gap)
-    barrier()
+    _store_selection(loop, config, store, selection)
     loop.clock.lap("score")
     return selection
 
@@ -121,6 +120,23 @@ def _next_store(loop: IterationLoop[RaftState], config: RaftConfig) -> ResponseS
     taken = loop.generator.take(state.cursor, settings.num_prompts)
     prompts = [prompt for prompt in taken for _ in range(settings.samples_per_prompt)]
     return ResponseStore(loop.run.run_dir, state.iteration + 1, request, prompts)
+
+
+def _store_selection(
+    loop: IterationLoop[RaftState], config: RaftConfig, store: ResponseStore, selection: Selection
+) -> None:
+    """Write the final files of the iteration. All ranks call it."""
+    row_of = row_builder(selection, config, loop.models.format)
+    groups = consecutive_groups([sample.group for sample in selection.samples])
+    with serialized_by_ranks(lambda group: store.serialize(map(row_of, group)), groups) as lines:
+        if loop.run.ranks.is_main:
+            held_out = [
+                {"sample": key, **storage.response_row(sample)}
+                for key, sample in loop.held_out_ahead.items()
+                if not start_failure(sample)
+            ]
+            store.finish(lines, held_out, loop.models.rewards.export_stats(), selection.gap)
+    barrier()
 
 
 def _has_changed_data(run: Run) -> bool:
@@ -171,8 +187,15 @@ def _generate(
 
 
 def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_size: int) -> dict[range, Row | None]:
-    """The responses of each part, and its scores if they are stored."""
-    size = math.ceil(PART / group_size) * group_size if loop.models.rewards.needs_groups else PART
+    """The responses of each part, and its scores if they are stored.
+
+    A part has PART responses for each rank, which fill a reward model's passes. If a source may compare the responses
+    of a call, it has whole groups instead, and does not depend on the number of ranks.
+    """
+    if loop.models.rewards.needs_groups:
+        size = math.ceil(PART / group_size) * group_size
+    else:
+        size = PART * loop.run.ranks.world_size
     responses = range(len(store.prompts))
     parts = [responses[first : first + size] for first in responses[::size]]
     return broadcast_object(store.scores_of(parts) if loop.run.ranks.is_main else {})

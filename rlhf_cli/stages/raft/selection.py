@@ -6,7 +6,7 @@ Shapes: N responses, in groups of consecutive ones; S selected.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -27,7 +27,7 @@ from rlhf_cli.reward.shaping import (
     discarding_rules,
     shape,
 )
-from rlhf_cli.reward.source import ResponseFormat, stored_response
+from rlhf_cli.reward.source import ResponseFormat, scored_response, stored_response
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.storage import Row
 from rlhf_cli.training.rl.engine_check import EngineGap
@@ -122,35 +122,38 @@ def is_below_minimum(plan: ScorePlan, scores: Scores, min_reward: float | str | 
     return has_failed & ~scores.has_bonus
 
 
-def to_rows(selection: Selection, config: RaftConfig, format: ResponseFormat) -> list[Row]:
-    """The rows of generated.jsonl: the inputs of `selection_of`, and why each response is trained on or not."""
+def row_builder(selection: Selection, config: RaftConfig, format: ResponseFormat) -> Callable[[int], Row]:
+    """Return a function from a response's index to its row of generated.jsonl.
+
+    A row has the inputs of `selection_of`, and says why the response is trained on or not.
+    """
     scores = selection.scores
     columns = response_columns(selection)
     weights = {}
     if selection.weights is not None:
         weights = dict(zip(selection.chosen.tolist(), selection.weights.tolist(), strict=True))
-    rows = []
-    for i, sample in enumerate(selection.samples):
+
+    def row_of(i: int) -> Row:
+        sample = selection.samples[i]
         why_not = "others rank higher" if selection.is_eligible[i] else "below raft.min_reward"
-        if not selection.ranks[i]:
+        if columns["rank"][i] is None:
             rules = ", ".join(discarding_rules(config.scoring, Response.of(sample)))
             why_not = f"discarded: {rules or ('crash' if sample.ending == 'crash' else 'unscored')}"
-        rows.append(
-            {
-                "sample": i,
-                **sample.prompt_columns,
-                **storage.response_row(sample, stored_response(sample, format)),
-                "reward": nan_to_none(scores.total[i]),
-                **{f"reward/{name}": nan_to_none(values[i]) for name, values in scores.by_source.items()},
-                "ref_logprob": nan_to_none(selection.ref_logprobs[i]),
-                **{name: columns[name][i] for name in ("kl", "score", "rank")},
-                "kept": columns["trained"][i],
-                "why_not": None if columns["trained"][i] else why_not,
-                "rules": scores.rules_of(i),
-                **({"weight": weights[i]} if i in weights else {}),
-            }
-        )
-    return rows
+        return {
+            "sample": i,
+            **sample.prompt_columns,
+            **storage.response_row(sample, stored_response(sample, scored_response(sample, format))),
+            "reward": nan_to_none(scores.total[i]),
+            **{f"reward/{name}": nan_to_none(values[i]) for name, values in scores.by_source.items()},
+            "ref_logprob": nan_to_none(selection.ref_logprobs[i]),
+            **{name: columns[name][i] for name in ("kl", "score", "rank")},
+            "kept": columns["trained"][i],
+            "why_not": None if columns["trained"][i] else why_not,
+            "rules": scores.rules_of(i),
+            **({"weight": weights[i]} if i in weights else {}),
+        }
+
+    return row_of
 
 
 def response_columns(selection: Selection) -> dict[str, list[Any]]:
@@ -165,7 +168,7 @@ def response_columns(selection: Selection) -> dict[str, list[Any]]:
 
 
 def selection_of(config: RaftConfig, rows: Sequence[Row], samples: list[Sample], moments: RunningMoments) -> Selection:
-    """The inverse of to_rows. What is selected follows from the rest."""
+    """The inverse of `row_builder`. What is selected follows from the rest."""
 
     def column(name: str) -> Tensor:
         return torch.from_numpy(np.array([row[name] for row in rows], np.float64))  # None becomes NaN

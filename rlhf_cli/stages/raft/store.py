@@ -5,15 +5,15 @@ from __future__ import annotations
 import base64
 import json
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.common.files import directory_aside, write_json, write_rows
+from rlhf_cli.common.files import directory_aside, json_lines, write_json, write_rows
 from rlhf_cli.compat.raft_prompts import has_prompt_texts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
@@ -27,6 +27,13 @@ from rlhf_cli.training.rl.engine_check import EngineGap
 REWARD_STATS = "reward_stats.json"
 ENGINE_GAP = "engine_gap.json"
 HELD_OUT = ".held_out"  # without a suffix, so that no pattern for training data matches it
+
+
+class Lines(NamedTuple):
+    """Some responses as they are in generated.jsonl and selected.jsonl."""
+
+    generated: bytes
+    selected: bytes
 
 
 def discard_iterations_after(run_dir: Path, iteration: int) -> None:
@@ -81,7 +88,7 @@ class ResponseStore:
             return False
         shutil.rmtree(self.partial, ignore_errors=True)
         if not finished:
-            write_json(path, self.request | {"prompts": self._prompts_digest()})
+            write_json(path, self.request)
         return finished
 
     def written(self) -> dict[int, Row]:
@@ -103,7 +110,7 @@ class ResponseStore:
     def scores_of(self, parts: Sequence[range]) -> dict[range, Row | None]:
         """What add_scores kept for exactly the responses of each part, or else None.
 
-        Releases before 0.6.0 stored parts that split groups, which are scored again.
+        Parts of another size, from an earlier release or another number of ranks, are scored again.
         """
         stored = self.scores()
         found = {}
@@ -112,16 +119,26 @@ class ResponseStore:
             found[part] = stored[part.start] if is_stored else None
         return found
 
-    def finish(self, rows: Sequence[Row], reward_stats: Row | None = None, gap: EngineGap | None = None) -> None:
+    def serialize(self, rows: Iterable[Row]) -> Lines:
+        """Prepare rows for `finish`, and keep their images. Any rank may call it."""
+        lines = [(json_lines([row]).encode(), row["kept"]) for row in with_kept_images(rows, self.run_dir)]
+        return Lines(b"".join(line for line, _ in lines), b"".join(line for line, is_kept in lines if is_kept))
+
+    def finish(
+        self,
+        groups: Iterable[Lines],
+        held_out: Sequence[Row] = (),
+        reward_stats: Row | None = None,
+        gap: EngineGap | None = None,
+    ) -> None:
         """Replace the parts by the final files. Rank 0 only."""
-        rows = with_kept_images(rows, self.run_dir)
-        written = storage.read_responses(self.partial)
-        held_out = [written[number] for number in sorted(written) if number >= self.request["num_samples"]]
         with directory_aside(self.finished) as aside:
+            with (aside / "generated.jsonl").open("wb") as generated, (aside / "selected.jsonl").open("wb") as selected:
+                for lines in groups:
+                    generated.write(lines.generated)
+                    selected.write(lines.selected)
             if held_out:
                 write_rows(aside / HELD_OUT, held_out)
-            write_rows(aside / "generated.jsonl", rows)
-            write_rows(aside / "selected.jsonl", [row for row in rows if row["kept"]])
             write_json(aside / REWARD_STATS, reward_stats or {})
             if gap is not None:
                 write_json(aside / ENGINE_GAP, gap._asdict())
@@ -167,11 +184,13 @@ class ResponseStore:
 
     def _prompts_digest(self) -> str:
         """Of the rows and their own tokens and images, without what an environment adds to them."""
-        content = [
-            (prompt.row_number, prompt.token_ids.tolist(), *(image.digest for image in prompt.images))
-            for prompt in self.prompts
-        ]
-        return blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
+        distinct = {id(prompt): prompt for prompt in self.prompts}
+        entries = {
+            key: json.dumps([prompt.row_number, prompt.token_ids.tolist(), *(image.digest for image in prompt.images)])
+            for key, prompt in distinct.items()
+        }
+        content = ", ".join(entries[id(prompt)] for prompt in self.prompts)
+        return blake2b(f"[{content}]".encode(), digest_size=16).hexdigest()
 
     def _check_request(self, path: Path) -> None:
         """Raise CheckpointError when what is on disk belongs to another request."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -31,7 +31,7 @@ from rlhf_cli.options.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.options import Unset
-from rlhf_cli.reporting.analysis.rollout_log import RolloutLog
+from rlhf_cli.reporting.analysis.rollout_log import RolloutLog, group_text
 from rlhf_cli.reporting.analysis.stored import evaluation_files
 from rlhf_cli.reporting.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.reward.function.source import check_functions
@@ -65,7 +65,14 @@ from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.rl.metrics import Clock, Work, iteration_flops
 from rlhf_cli.training.rl.models import POLICY, Models
 from rlhf_cli.training.rl.passes import ForwardPasses
-from rlhf_cli.training.rl.samples import report_findings, response_rows, show_samples, write_samples
+from rlhf_cli.training.rl.samples import (
+    consecutive_groups,
+    report_findings,
+    response_rows,
+    serialized_by_ranks,
+    show_samples,
+    write_samples,
+)
 from rlhf_cli.training.rl.scoring import CollectingFailed
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.advice import few_steps, length_in_iterations
@@ -107,6 +114,7 @@ class IterationLoop(Generic[StateT]):
     Attributes:
         log: The writer of metrics; None except on rank 0.
         ahead: The next iteration's samples by index, if they were generated together with the held-out ones.
+        held_out_ahead: Those held-out samples, by the key of their job.
 
     Raises:
         CheckpointError: The checkpoint was made with other data.
@@ -163,7 +171,7 @@ class IterationLoop(Generic[StateT]):
         self.held_out = HeldOutPrompts(prompts, self.generator, self.passes)
         self.eval_prompts = self.held_out.prompts
         self.ahead: dict[int, Sample] = {}
-        self._held_out_samples: list[Sample] = []
+        self.held_out_ahead: dict[int, Sample] = {}
         version = None
         if checkpoint is not None:
             record = partial(record_evaluation, config, state)
@@ -350,15 +358,26 @@ class IterationLoop(Generic[StateT]):
     ) -> None:
         """Store the responses of the iteration that has just finished, with further columns, and show some if due.
 
+        All ranks call it.
+
         Args:
-            has_own_files: The stage keeps them in samples/ itself.
+            has_own_files: The stage keeps them in samples/ itself, with their images. The ranks then serialize all
+                groups together. Otherwise rank 0 stops at the limit of rollouts/, so that no further image is kept.
         """
-        if self._rollout_log is None or self.log is None:
-            return
-        self.models.log_inputs(samples)
         iteration = self.state.iteration
         rows = partial(response_rows, self.config, self.models.format, samples, scores, columns)
-        self._rollout_log.write(iteration, rows())
+        groups = consecutive_groups(columns.get("group") or [sample.group for sample in samples])
+
+        def serialize(group: list[int]) -> str:
+            return group_text(self.run.run_dir, iteration, rows(group))
+
+        is_divided = has_own_files and self.config.logging.max_rollouts_mb > 0
+        with serialized_by_ranks(serialize, groups) if is_divided else nullcontext(map(serialize, groups)) as texts:
+            if self._rollout_log is not None:
+                self._rollout_log.write(iteration, texts)
+        if self.log is None:
+            return
+        self.models.log_inputs(samples)
         every = self.config.logging.log_samples_every
         if every and (iteration - 1) % every == 0:
             if not has_own_files:
@@ -403,7 +422,7 @@ class IterationLoop(Generic[StateT]):
         A run that resumes after the evaluation does so too, since the other rows affect a batch's rounding and lag.
         """
         self.ahead = {}
-        self._held_out_samples = []
+        self.held_out_ahead = {}
         jobs = self.held_out.jobs
         if generate is None or not jobs or not self.config.generates_ahead:
             return
@@ -411,12 +430,12 @@ class IterationLoop(Generic[StateT]):
             return
         self.clock.lap("other")
         self.ahead = generate(jobs)
-        self._held_out_samples = [self.ahead.pop(key) for key in jobs]
+        self.held_out_ahead = {key: self.ahead.pop(key) for key in jobs}
         self.clock.lap("generate")
 
     def _seconds_ahead(self) -> float:
         """The next batch's part of the time of `_generate_ahead`, by its number of responses."""
-        num_generated = len(self.ahead) + len(self._held_out_samples)
+        num_generated = len(self.ahead) + len(self.held_out_ahead)
         return self.clock.seconds["generate"] * len(self.ahead) / max(1, num_generated)
 
     def _evaluate_if_due(self) -> None:
@@ -438,7 +457,7 @@ class IterationLoop(Generic[StateT]):
         """Return the eval_... metrics of held-out prompts and text, the same on every rank. Raises StopRequested."""
         metrics = {}
         if self.eval_prompts:
-            samples = self._held_out_samples or self.held_out.generate()
+            samples = list(self.held_out_ahead.values()) or self.held_out.generate()
             metrics = self.held_out.measure(samples, self.state)
             metrics |= self.reference_metrics(samples)
         if self.tax_meter is not None:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import chain, groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.shown_images import prompt_end
+from rlhf_cli.distributed.ranks import map_over_ranks
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reporting.analysis.findings import Analysis, analyze_run, compare_policies
 from rlhf_cli.reporting.analysis.stored import StoredResponse
@@ -25,6 +28,27 @@ from rlhf_cli.training.run.session import Run
 
 SHOWN_CHARS = 240  # of a prompt's end and a response in a table
 SHOWN = {"score": "score", "rank": "rank", "kl": "KL"}
+GROUPS_AT_ONCE = 128  # every rank holds the serialized rows of this many groups
+
+T = TypeVar("T")
+
+
+def consecutive_groups(groups: Sequence[int]) -> list[list[int]]:
+    """The indices of the responses in each group, given the group of each response."""
+    return [list(indices) for _, indices in groupby(range(len(groups)), groups.__getitem__)]
+
+
+@contextmanager
+def serialized_by_ranks(serialize: Callable[[list[int]], T], groups: Sequence[list[int]]) -> Iterator[Iterator[T]]:
+    """Yield a stream with `serialize` of each group, for rank 0 to write. The ranks divide the work.
+
+    All ranks enter, and use no other collective inside. An error of `serialize` must not be caught inside.
+    """
+    parts = (groups[first : first + GROUPS_AT_ONCE] for first in range(0, len(groups), GROUPS_AT_ONCE))
+    stream = chain.from_iterable(map_over_ranks(serialize, part) for part in parts)
+    yield stream
+    for _ in stream:  # each rank takes part in every collective, however much it has read
+        pass
 
 
 def response_rows(
@@ -33,17 +57,21 @@ def response_rows(
     samples: Sequence[Sample],
     scores: Scores | None,
     columns: Mapping[str, Sequence[Any]],
+    indices: Iterable[int] | None = None,
 ) -> Iterator[dict[str, Any]]:
     """The rows of a file in rollouts/ or samples/.
 
     Args:
         columns: Further ones, with a value for each sample. They may replace `group`.
+        indices: The samples that get a row; None for all.
     """
     reference_names = [source.reference for source in config.reward.sources if source.reference != REFERENCE]
-    for i, sample in enumerate(samples):
-        row = {"group": sample.group, **sample.prompt_columns, **stored_response(sample, format)}
+    for i in range(len(samples)) if indices is None else indices:
+        sample = samples[i]
+        text = scored_response(sample, format)
+        row = {"group": sample.group, **sample.prompt_columns, **stored_response(sample, text)}
         row |= {"ending": sample.ending, "tokens": sample.num_sampled}
-        references = (find_reference(scored_response(sample, format), name) for name in (*reference_names, REFERENCE))
+        references = (find_reference(text, name) for name in (*reference_names, REFERENCE))
         if found := next(filter(None, references), None):
             row["reference"] = found[1]
         if row["response"] != sample.text:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from rlhf_cli.common import notices
-from rlhf_cli.reporting.analysis.rollout_log import RolloutLog, describe_limit
+from rlhf_cli.reporting.analysis.rollout_log import RolloutLog, describe_limit, group_text
 from rlhf_cli.reporting.analysis.stored import read_responses, rollout_files
 
 ROWS = [{"group": i // 2, "response": "x" * 55} for i in range(8)]
@@ -15,7 +15,7 @@ def write(run_dir, first, last, max_bytes, num_iterations=4):
     notices.install(notices.Handler())
     log = RolloutLog(run_dir, first - 1, num_iterations, max_bytes / 1e6)
     for iteration in range(first, last + 1):
-        log.write(iteration, ROWS)
+        log.write(iteration, (group_text(run_dir, iteration, ROWS[i : i + 2]) for i in range(0, 8, 2)))
     return [notice.message for notice in notices.handler.notices]
 
 
@@ -53,6 +53,13 @@ def test_an_extended_run_names_the_iterations_that_it_omits(tmp_path, max_bytes,
     (note,) = write(tmp_path, 5, 8, max_bytes, num_iterations=8)
     assert omitted in note
     assert list(sizes(tmp_path)) == [1, 2, 3, 4, *stored]
+
+
+def test_a_group_whose_image_is_gone_is_dropped_with_a_warning(tmp_path):
+    notices.install(notices.Handler())
+    image = str(tmp_path / f"{'a' * 32}.png")
+    assert group_text(tmp_path, 1, [{"images": [image]}]) == ""
+    assert image in notices.handler.notices[0].message
 
 
 def test_the_row_of_a_dry_run():

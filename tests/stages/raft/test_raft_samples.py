@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import shutil
 from dataclasses import replace
@@ -25,7 +26,7 @@ from rlhf_cli.reward.source import response_format
 from rlhf_cli.rollout.storage import open_to_append, read_responses, response_line
 from rlhf_cli.stages.raft.algorithm import training_rows
 from rlhf_cli.stages.raft.metrics import report_iteration, sample_metrics
-from rlhf_cli.stages.raft.selection import Selection, select, to_rows
+from rlhf_cli.stages.raft.selection import Selection, row_builder, select
 from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.store.layout import has_iterations
 from rlhf_cli.training.rl.metrics import Work, iteration_flops
@@ -70,7 +71,7 @@ def selected(
     return (
         samples,
         sample_metrics(samples, settings),
-        to_rows(samples, settings, response_format(LETTERS, TEMPLATES["none"])),
+        list(map(row_builder(samples, settings, response_format(LETTERS, TEMPLATES["none"])), range(len(texts)))),
     )
 
 
@@ -308,11 +309,11 @@ def test_a_last_line_that_a_kill_cut_off_counts_as_never_written(store: Response
 def test_killed_while_the_final_files_are_written(store: ResponseStore, tmp_path: Path) -> None:
     """The parts are still there, or the final files are; the next start ends with nothing but these."""
     with mock.patch.object(Path, "rename", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
-        store.finish(ROWS)
+        store.finish([store.serialize(ROWS)])
     assert not store.begin()
     assert (list(read_responses(store.partial)), list(store.scores())) == ([0], [0])
     parts = shutil.copytree(store.partial, tmp_path / "parts")
-    store.finish(ROWS)
+    store.finish([store.serialize(ROWS)])
     shutil.move(parts, store.partial)  # as before they were removed
     assert store.begin()
     assert store.generated() == ROWS
@@ -323,9 +324,18 @@ def test_responses_to_something_else_are_not_mixed_in(store: ResponseStore, tmp_
     for name, other in (("num_samples", 8), ("cursor", 5), ("data", "xyz")):
         with pytest.raises(CheckpointError, match=rf"\.iteration_03 holds responses of another run \({name} differ\)"):
             ResponseStore(tmp_path, 3, REQUEST | {name: other}).begin()
-    store.finish(ROWS)
+    store.finish([store.serialize(ROWS)])
     with pytest.raises(CheckpointError, match=r"iteration_03 holds responses of another run \(data differ\)"):
         ResponseStore(tmp_path, 3, REQUEST | {"data": "xyz"}).generated()
+
+
+def test_the_digest_of_the_prompts_is_the_released_one(tmp_path: Path) -> None:
+    first = Prompt(np.array([5, 6]), None, "", {}, "", 7)
+    store = ResponseStore(tmp_path, 1, REQUEST, [first, first, first._replace(token_ids=np.array([8]))])
+    store.begin()
+    store.finish([])
+    digest = hashlib.blake2b(b"[[7, [5, 6]], [7, [5, 6]], [7, [8]]]", digest_size=16).hexdigest()
+    assert digest in (store.finished / "request.json").read_text()
 
 
 def test_a_start_that_wrote_nothing_binds_nobody(tmp_path: Path) -> None:
@@ -339,7 +349,7 @@ def test_a_start_that_wrote_nothing_binds_nobody(tmp_path: Path) -> None:
 
 
 def test_damaged_final_files(store: ResponseStore) -> None:
-    store.finish(ROWS)
+    store.finish([store.serialize(ROWS)])
     path = store.finished / "generated.jsonl"
     for text, told in (
         ('{"sample": 0}\n{"samp', "(Unterminated string"), ('{"sample": 1}\n', "(some responses are missing)"),
