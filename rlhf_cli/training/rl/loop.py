@@ -361,8 +361,7 @@ class IterationLoop(Generic[StateT]):
         All ranks call it.
 
         Args:
-            has_own_files: The stage keeps them in samples/ itself, with their images. The ranks then serialize all
-                groups together. Otherwise rank 0 stops at the limit of rollouts/, so that no further image is kept.
+            has_own_files: The stage keeps them in samples/ itself.
         """
         iteration = self.state.iteration
         rows = partial(response_rows, self.config, self.models.format, samples, scores, columns)
@@ -371,7 +370,9 @@ class IterationLoop(Generic[StateT]):
         def serialize(group: list[int]) -> str:
             return group_text(self.run.run_dir, iteration, rows(group))
 
-        is_divided = has_own_files and self.config.logging.max_rollouts_mb > 0
+        # Together, the ranks also serialize the groups beyond the limit of rollouts/, whose images must not be kept.
+        may_divide = self.run.ranks.world_size > 1 and not self.models.bundle.has_images
+        is_divided = may_divide and self.config.logging.max_rollouts_mb > 0
         with serialized_by_ranks(serialize, groups) if is_divided else nullcontext(map(serialize, groups)) as texts:
             if self._rollout_log is not None:
                 self._rollout_log.write(iteration, texts)
