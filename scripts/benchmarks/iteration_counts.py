@@ -342,7 +342,7 @@ def count_fine_tuning(config: Any, selected: Sequence[Sample], num_trained: int)
 def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Phase:
     texts = [ScoredText(s.prompt_key.hex(), "", prompt_ids=s.prompt_ids, response_ids=s.response_ids) for s in samples]
     rows = range(len(samples))
-    size = PART if config.stage == "raft" else len(rows)
+    size = PART * WORLD_SIZE if config.stage == "raft" else len(rows)
     rounds: list[tuple[int, ...]] = []
     for first in rows[::size]:
         by_rank = texts_by_rank(texts, rows[first : first + size], WORLD_SIZE)
