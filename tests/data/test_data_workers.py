@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
+from multiprocessing import active_children
 
 import pytest
 
-from rlhf_cli.data.prepare import parallel, workers
+from rlhf_cli.data.prepare import comparisons, examples, parallel, text, workers
+from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.text import prepare_text
+from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.errors import DataError, RunFailed
-from rlhf_cli.options.schema import DataConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, FeedbackDataConfig
 from tests.support.data_tokenizers import byte_bpe, data_keys
 
 TOKENIZER = byte_bpe()
@@ -47,8 +51,58 @@ def test_the_cache_entry_does_not_depend_on_the_cores(prepare):
 
 @pytest.mark.parametrize("cores", [1, 3])
 def test_the_first_bad_row_is_the_one_reported(prepare, cores):
-    with pytest.raises(DataError, match=r"a\.jsonl:51: "):
+    before = set(active_children())
+    with pytest.raises(DataError, match=r"a\.jsonl:51: ") as raised:
         prepare(cores)
+    assert set(active_children()) <= before, f"the traceback of {raised.value} keeps workers alive"
+
+
+@pytest.fixture
+def parsed_places(monkeypatch):
+    """The rows that this process parses."""
+    places = []
+    parse_row = examples.parse_row
+    monkeypatch.setattr(examples, "parse_row", lambda row, *more: places.append(row.line) or parse_row(row, *more))
+    return places
+
+
+def test_the_main_process_parses_only_the_first_row_of_each_worker_and_the_bad_one(prepare, parsed_places):
+    prepare(3, on_bad_row="skip")
+    assert 54 in parsed_places
+    assert len(parsed_places) <= 3 + 1
+
+
+def test_a_reward_model_parses_its_rows_once(tmp_path, parsed_places):
+    pairs = [{"prompt": f"question {number}", "chosen": "yes", "rejected": "no"} for number in range(60)]
+    data = ComparisonDataConfig(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, pairs))
+    assert len(comparisons.prepare_comparisons(data, TOKENIZER, "digest", NO_SYSTEM, str).eval) == 12
+    assert [line for line in parsed_places if line > 1] == list(range(2, 61))
+
+
+@pytest.mark.parametrize(("config", "read"), [(DataConfig, prepare_text), (FeedbackDataConfig, prepare_feedback)])
+def test_a_rejected_pair_does_not_hide_a_column_of_later_rows(config, read, tmp_path):
+    pair = {"chosen": "yes", "rejected": "no"}
+    pairs = [pair | {"prompt": "a"}, pair | {"id": 1}, pair | {"prompt": "b", "id": 2}]
+    data = config(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, pairs, on_bad_row="skip"))
+    assert read(data, TOKENIZER, "digest", NO_SYSTEM, str).info[0]["other_columns"] == ["id"]
+
+
+def test_workers_record_what_a_serial_pass_does(tmp_path, monkeypatch):
+    monkeypatch.setattr(parallel, "CHUNK_SIZE", 2 * parallel.EXAMPLE_SIZE)
+    monkeypatch.setattr(workers, "available_cores", lambda: 3)
+    lines = [json.dumps({"text": f"text {number % 20}", f"column {number // 9}": 0}) for number in range(30)]
+    lines += ["{", '{"text": ""}', '{"text": "Blue.", "question": "Which color?"}']
+    (tmp_path / "a.jsonl").write_text("\n".join(lines))
+    (tmp_path / "b.csv").write_text("A title\nprompt,response\nWhy?,Because.\n")
+    data = DataConfig(path=str(tmp_path), on_bad_row="skip", deduplicate=True, images="ignore")
+
+    def read(encode):
+        (source,) = open_sources(data, data.path)
+        found = [example.texts for example in text.text_examples(data, [source], None, encode)]
+        assert (len(found), len(source.stats.warnings)) == (22, 2)
+        return found, json.dumps(source.as_info())
+
+    assert read(lambda texts: []) == read(None)
 
 
 def test_progress_names_the_total(prepare, monkeypatch):

@@ -20,7 +20,8 @@ from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import examples as shown_on_help_page
 from rlhf_cli.data.parse.formats import to_training
-from rlhf_cli.data.prepare.text import parsed_rows, text_examples
+from rlhf_cli.data.prepare.examples import parsed_rows
+from rlhf_cli.data.prepare.text import text_examples
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.render.tokenize import row_sequences

@@ -12,7 +12,7 @@ import shutil
 import socket
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -88,13 +88,13 @@ def append_columns(folder: Path, chunk: Columns) -> None:
     ENDS_IN of a chunk are counted from its own start.
     """
     folder.mkdir(exist_ok=True)
-    files = {name: folder / f"{name}.{values.dtype}" for name, values in chunk.items()}
-    before = {name: file.stat().st_size // chunk[name].itemsize for name, file in files.items() if file.exists()}
-    for name, values in chunk.items():
-        if name in ENDS_IN:
-            values = values + before[ENDS_IN[name]] if before else np.append(0, values)
-        with files[name].open("ab") as file:
-            file.write(np.ascontiguousarray(values).tobytes())
+    with ExitStack() as stack:
+        files = {name: stack.enter_context(open(f"{folder}/{name}.{chunk[name].dtype}", "ab")) for name in chunk}
+        before = {name: file.tell() // chunk[name].itemsize for name, file in files.items()}
+        for name, values in chunk.items():
+            if name in ENDS_IN:
+                values = values + before[ENDS_IN[name]] if before[name] else np.append(0, values)
+            files[name].write(values.tobytes())
 
 
 def cache_root(cache_dir: str | None) -> Path:

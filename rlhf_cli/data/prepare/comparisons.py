@@ -17,7 +17,7 @@ from rlhf_cli.data.arrays import ComparisonRows, Tokens, repeats_from_weights
 from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import answer_row, describe_formats
 from rlhf_cli.data.prepare.cache import Columns
-from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, read_examples, shown, weight_column
+from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, shown, weight_column
 from rlhf_cli.data.prepare.held_out import (
     has_few_prompts,
     held_out_prompts,
@@ -35,7 +35,9 @@ from rlhf_cli.data.prepare.labels import (
     report_labels,
     stratified_draw,
 )
-from rlhf_cli.data.prepare.parallel import Tokenization, cuts_images, exceeds
+from rlhf_cli.data.prepare.parallel import Encode, Tokenization, cuts_images, exceeds, only_parsing
+from rlhf_cli.data.prepare.parse_ahead import parse_examples
+from rlhf_cli.data.prepare.spool import spooled
 from rlhf_cli.data.prepare.summary import Report, nothing_left
 from rlhf_cli.data.prepare.text import cuts_eos, load_tokens, sequence_limit, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
@@ -94,10 +96,7 @@ class PreparedComparisons(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """The class names in order, their other spellings, and the keys of the rows or prompts to evaluate on.
-
-    If `held_out` is None, the last rows are for evaluation.
-    """
+    """The class names in order, their other spellings, and the keys of the labelled texts to evaluate on."""
 
     names: tuple[str, ...] = ()
     spellings: Spellings = {}
@@ -126,13 +125,13 @@ def prepare_comparisons(
     def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
         first = first_row(data, [*sources, *eval_sources])
         labels, spellings, held_out = survey_rows(data, sources, eval_sources, first)
-        examples = both_sides(
-            _split_examples(data, sources, first, spellings, held_out),
-            comparison_examples(data, eval_sources, first, spellings),
-        )
         encoder = make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(
             data, [*sources, *eval_sources], encoder, template, report, purpose, score_token=score_token
+        )
+        examples = both_sides(
+            _split_examples(data, sources, first, spellings, held_out, tokenization.encode, folder),
+            comparison_examples(data, eval_sources, first, spellings),
         )
         templated = getattr(first, "prompt", None) is not None
         num_last = 0
@@ -239,20 +238,15 @@ def comparison_examples(
     sources: Sequence[Source],
     first: ParsedRow,
     spellings: Spellings,
-    held_out: Container[int] | None = None,
+    encode: Encode | None = None,
 ) -> Iterator[Example]:
-    """Every row of these sources that says something. Raises DataError for a row of another kind than the first.
-
-    held_out: the keys of the rows or prompts that are for evaluation, None = the last rows are.
-    """
+    """Every row of these sources that says something. Raises DataError for a row of another kind than the first."""
 
     def to_example(source: Source, row: ParsedRow) -> Example | str:
         example = _example(first, source, row, spellings)
-        if held_out is not None:
-            example.held_out = row_key(example) in held_out or prompt_key(example) in held_out
         return _why_dropped(example) or example
 
-    return read_examples(data, parsed_rows(data, sources), to_example)
+    return parse_examples(data, sources, to_example, encode)
 
 
 def _split_examples(
@@ -261,18 +255,34 @@ def _split_examples(
     first: ParsedRow,
     spellings: Spellings,
     held_out: Container[int] | None,
+    encode: Encode | None = None,
+    folder: Path | None = None,
 ) -> Iterator[Example]:
-    """The examples of data.path, with the sides that `survey_rows` chose, or else those of a mixture."""
+    """Yield the examples of data.path with their sides. `held_out` is from `survey_rows`, `folder` for `spooled`."""
 
     def last_rows(rows: np.ndarray) -> set[int]:
         return held_out_prompts(range(len(rows)), data.validation_split_percentage, 0)
 
-    read = partial(comparison_examples, data, sources, first, spellings, held_out)
+    read = partial(comparison_examples, data, sources, first, spellings)
     if not isinstance(data, ComparisonDataConfig):
-        return split_mixture(data, read)
-    if held_out is not None:
-        return read()
-    return split_mixture(data, read, data.split_seed, last_rows if data.split_by == "row" else None)
+        yield from split_mixture(data, read, encode)
+    elif held_out is not None or not data.splits_rows or (data.split_by == "row" and not data.splits_each_path):
+        yield from _with_sides(read(encode), held_out)
+    else:
+        with spooled(read(only_parsing(encode)), folder) as read_again:
+            if data.splits_each_path:
+                choose = last_rows if data.split_by == "row" else None
+                yield from split_mixture(data, lambda _: read_again(), seed=data.split_seed, choose=choose)
+            else:
+                yield from _with_sides(read_again(), _held_out_keys(data, read_again))
+
+
+def _with_sides(examples: Iterator[Example], held_out: Container[int] | None) -> Iterator[Example]:
+    """`held_out` has the keys of the rows or prompts to evaluate on. With None, those are the last rows."""
+    for example in examples:
+        if held_out is not None:
+            example.held_out = row_key(example) in held_out or prompt_key(example) in held_out
+        yield example
 
 
 def _kind(row: ParsedRow) -> Kind:
@@ -321,20 +331,19 @@ def _why_dropped(example: Example) -> str | None:
 def survey_rows(
     data: PreferenceDataConfig, sources: Sequence[Source], eval_sources: Sequence[Source], first: ParsedRow
 ) -> Survey:
-    """Read all rows, if their labels or prompts are needed before they are tokenized."""
-    if not isinstance(data, ComparisonDataConfig):
-        return Survey()
-    if isinstance(first, LabelledRow):
+    """Read all rows, if their labels are needed before they are tokenized."""
+    if isinstance(data, ComparisonDataConfig) and isinstance(first, LabelledRow):
         return _survey_labels(data, sources, eval_sources, first)
-    if data.split_by == "row" or data.splits_each_path or not data.splits_rows:
-        return Survey()
+    return Survey()
+
+
+def _held_out_keys(data: ComparisonDataConfig, read: Callable[[], Iterator[Example]]) -> set[int] | None:
     percentage = data.validation_split_percentage
-    keys = [prompt_key(example) for example in comparison_examples(data, sources, first, {})]
+    keys = list(map(prompt_key, read()))
     held_out = set() if has_few_prompts(keys) else held_out_prompts(keys, percentage, data.split_seed)
     if not held_out and isinstance(percentage, Unset):  # a number takes the last rows instead
-        keys = [row_key(example) for example in comparison_examples(data, sources, first, {})]
-        held_out = held_out_prompts(keys, percentage, data.split_seed)
-    return Survey(held_out=held_out or None)
+        held_out = held_out_prompts(list(map(row_key, read())), percentage, data.split_seed)
+    return held_out or None
 
 
 def _survey_labels(

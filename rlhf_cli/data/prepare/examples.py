@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -26,9 +26,11 @@ from rlhf_cli.data.parse.tokenized import parse_tokenized
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.prepare.tokenized import trains_on_ids
 from rlhf_cli.data.read.image_files import ImageFiles
-from rlhf_cli.data.read.sources import Source, SourceStats, read_file, read_files
+from rlhf_cli.data.read.json_files import LazyRow
+from rlhf_cli.data.read.sources import Source, SourceStats, decoded_row, read_file, read_files_lazily
 from rlhf_cli.data.render.images import ImageSpans
 from rlhf_cli.data.render.templates import Template, render
+from rlhf_cli.data.render.tokenize import EncodedRow
 from rlhf_cli.data.rows import RowColumns, RowError
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, SourceConfig
@@ -45,6 +47,7 @@ class Example:
     sequences: the tokens of each text, and then what is used of them, none if the example is left out.
     weight: multiplies its loss; None unless data.columns maps one.
     spans: the images in each of the sequences, or empty for a row without images.
+    encoded: what the tokenizer has made of each text; empty until then.
     """
 
     source: Source
@@ -58,6 +61,22 @@ class Example:
     sequences: list[Tokens] = field(default_factory=list)
     spans: list[ImageSpans] = field(default_factory=list)
     weight: float | None = None
+    encoded: list[EncodedRow | RowError] = field(default_factory=list)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A pickled example has its digests and its size, but whoever loads it must set its source.
+
+        An encoded one loses its messages, which would take the main process as long to receive as the tokens.
+        """
+        texts = self.bare_texts
+        if self.encoded:
+            texts = tuple(replace(text, messages=()) if isinstance(text, rows.DialogueRow) else text for text in texts)
+        return vars(self) | {"source": None, "texts": texts, "digests": self.digests, "size": self.size}
+
+    @property
+    def bare_texts(self) -> tuple[rows.TrainingRow, ...]:
+        """The texts without the copy of the raw row that their columns carry."""
+        return tuple(replace(text, columns=dict(text.columns)) for text in self.texts)
 
     @property
     def images(self) -> Images:
@@ -76,6 +95,21 @@ class Example:
         return sum(len(content) for text in self.texts for content in rows.contents(text))
 
 
+# From a row to its example, or to the reason why it has none, in words that can be counted. It may raise RowError.
+ToExample = Callable[[Source, rows.ParsedRow], Example | str]
+Outcome = Example | str | RowError
+
+
+class RawRow(NamedTuple):
+    """An unparsed row. `format` is that of its file, and `is_first` holds up to the row that decides it."""
+
+    source_index: int
+    file_number: int
+    row: LazyRow
+    format: str
+    is_first: bool
+
+
 def parsed_rows(
     data: SourceConfig, sources: Sequence[Source], row_format: str | None = None, tokenizer: Any | None = None
 ) -> Iterator[tuple[Source, rows.ParsedRow]]:
@@ -87,59 +121,81 @@ def parsed_rows(
         row_format: Builds a plain text from the columns (`data.row_format`).
         tokenizer: Decides between the text and the token ids of a file that has both.
     """
-    with closing(ImageFiles(data)) as image_files:
-        yield from _parsed_rows(data, sources, row_format, image_files if data.images == "auto" else None, tokenizer)
-
-
-def _parsed_rows(
-    data: SourceConfig,
-    sources: Sequence[Source],
-    row_format: str | None,
-    image_files: ImageFiles | None,
-    tokenizer: Any | None,
-) -> Iterator[tuple[Source, rows.ParsedRow]]:
     for source in sources:
         source.stats = SourceStats()
-    check_missing_prompt = _missing_prompt_check(data)
+    with closing(ImageFiles(data)) as image_files:
+        parser = RowParser(data, row_format, image_files)
+        for raw in raw_rows(data, sources, row_format, tokenizer):
+            source = sources[raw.source_index]
+            source.stats.rows += 1
+            parsed = parser.parse(source, raw)
+            if isinstance(parsed, RowError):
+                source.bad_row(parsed, data.on_bad_row)
+            else:
+                yield source, parsed
+
+
+def raw_rows(
+    data: SourceConfig, sources: Sequence[Source], row_format: str | None, tokenizer: Any | None
+) -> Iterator[RawRow]:
+    """Yield the rows of `parsed_rows` before they are parsed."""
+    numbered = (
+        (index, file_number, row)
+        for index, source in enumerate(sources)
+        for file_number, file_rows in enumerate(read_files_lazily(source, data.columns))
+        for row in file_rows
+    )
     formats: dict[tuple[int, int, str | None], str] = {}
-    listed_columns = {id(source): {CELLS} for source in sources}
-    for source, file_number, file_images, raw in islice(_raw_rows(data, sources, image_files), data.limit):
-        source.stats.rows += 1
-        key = (source.number, file_number, raw.kind if isinstance(raw, rows.Row) else None)
-        row = raw if row_format else standard_row(data, raw, formats.get(key))
+    for index, file_number, row in islice(numbered, data.limit):
+        key = (index, file_number, row.kind if isinstance(row, rows.Row) else None)
+        is_first = key not in formats
+        if is_first:
+            row = decoded_row(sources[index], file_number, row)
+            first = row if row_format else standard_row(data, row)
+            if isinstance(first, rows.Row):
+                formats[key] = "text_only" if row_format else file_format(data, sources[index], first, tokenizer)
+        yield RawRow(index, file_number, row, formats.get(key, ""), is_first)
+
+
+class RowParser:
+    """Parses the rows of one pass, and records their formats, unread columns and warnings in their sources."""
+
+    def __init__(self, data: SourceConfig, row_format: str | None, image_files: ImageFiles):
+        self._data = data
+        self._row_format = row_format
+        self._image_files = image_files
+        self._file_images: dict[tuple[int, int], FileImages] = {}
+        self._check_missing_prompt = _missing_prompt_check(data)
+
+    def parse(self, source: Source, raw: RawRow) -> rows.ParsedRow | RowError:
+        data = self._data
+        row = decoded_row(source, raw.file_number, raw.row)
+        if not self._row_format:
+            row = standard_row(data, row, None if raw.is_first else raw.format)
         if isinstance(row, RowError):
-            source.bad_row(row, data.on_bad_row)
-            continue
-        if key not in formats:
-            formats[key] = "text_only" if row_format else file_format(data, source, row, tokenizer)
-            _add_new(source.stats.formats, [formats[key]])
+            return row
+        if raw.format not in source.stats.formats:
+            source.stats.formats.append(raw.format)
         try:
-            parsed, values, image_columns = _parse(source, row, formats[key], row_format, file_images)
+            parsed, values, image_columns = _parse(source, row, raw.format, self._row_format, self._images(source, raw))
             if isinstance(parsed, rows.PairRow) and parsed.prompt is None:
-                check_missing_prompt(source, file_number, parsed)
-            listed = listed_columns[id(source)]
-            if not row_format and not listed.issuperset(parsed.columns):
-                _record_unread_columns(source, other_columns(row, formats[key], parsed), image_columns, listed)
+                self._check_missing_prompt(source, raw.file_number, parsed)
+            if not self._row_format and not source.stats.listed_columns.issuperset(parsed.columns):
+                _record_unread_columns(source.stats, other_columns(row, raw.format, parsed), [CELLS, *image_columns])
             columns = RowColumns(_as_saved(parsed.columns, row), _as_saved(values, row))
             parsed = cells.with_stored_cells(replace(parsed, columns=columns, line=row.line), data)
             if row.storage == "table" and not isinstance(data, TokenSourceConfig):
-                parsed = _with_cell_types(source, file_number, parsed)
+                parsed = _with_cell_types(source, raw.file_number, parsed)
         except RowError as error:
-            source.bad_row(error, data.on_bad_row)
-            continue
+            return error
         _warn_of_nan_margin(source, row, parsed)
-        yield source, parsed
+        return parsed
 
-
-def _raw_rows(
-    data: SourceConfig, sources: Sequence[Source], image_files: ImageFiles | None
-) -> Iterator[tuple[Source, int, FileImages | None, rows.Row | RowError]]:
-    """Yield each unparsed row with its source, the number of its file, and that file's images."""
-    for source in sources:
-        for number, file_rows in enumerate(read_files(source, data.columns)):
-            images = FileImages(image_files, partial(read_file, source, number)) if image_files else None
-            for row in file_rows:
-                yield source, number, images, row
+    def _images(self, source: Source, raw: RawRow) -> FileImages | None:
+        key = (raw.source_index, raw.file_number)
+        if self._data.images == "auto" and key not in self._file_images:
+            self._file_images = {key: FileImages(self._image_files, partial(read_file, source, raw.file_number))}
+        return self._file_images.get(key)
 
 
 def _missing_prompt_check(data: SourceConfig) -> Callable[[Source, int, rows.PairRow], None]:
@@ -155,11 +211,10 @@ def _missing_prompt_check(data: SourceConfig) -> Callable[[Source, int, rows.Pai
     return accept
 
 
-def _record_unread_columns(source: Source, names: list[str], image_columns: list[str], listed: set[str]) -> None:
-    """Add each name only once, so that a stage that reads the column itself can remove it for good."""
-    new = [name for name in names if name not in listed and name not in image_columns]
-    source.stats.other_columns += new
-    listed.update(new)
+def _record_unread_columns(stats: SourceStats, names: list[str], read: list[str]) -> None:
+    new = [name for name in names if name not in stats.listed_columns and name not in read]
+    stats.other_columns += new
+    stats.listed_columns.update(new)
 
 
 def _warn_of_nan_margin(source: Source, row: rows.Row, parsed: rows.ParsedRow) -> None:
@@ -219,29 +274,33 @@ def _parse(
     return parsed, values, images.read_columns
 
 
-def _add_new(names: list[str], more: Iterable[str]) -> None:
-    names.extend(name for name in more if name not in names)
-
-
 def read_examples(
-    data: TokenSourceConfig | PromptDataConfig,
-    parsed: Iterator[tuple[Source, rows.ParsedRow]],
-    to_example: Callable[[Source, rows.ParsedRow], Example | str],
+    data: TokenSourceConfig | PromptDataConfig, parsed: Iterator[tuple[Source, rows.ParsedRow]], to_example: ToExample
 ) -> Iterator[Example]:
-    """The examples that are used, without repeats if data.deduplicate says so. Each row that is left out is counted.
+    return kept_examples(data, ((source, checked_example(data, to_example, source, row)) for source, row in parsed))
 
-    to_example: the example of a row, or in words that can be counted why there is none. It may raise RowError.
-    """
+
+def checked_example(data: SourceConfig, to_example: ToExample, source: Source, row: rows.ParsedRow) -> Outcome:
+    """Apply `to_example`, check that the texts can be tokenized, and add the row's weight."""
+    try:
+        example = to_example(source, row)
+        for text in () if isinstance(example, str) else example.texts:
+            rows.check_unicode(text)
+        if data.has_row_weights and not isinstance(example, str):
+            example.weight = _row_weight(source, row)
+    except RowError as error:
+        return error
+    return example
+
+
+def kept_examples(
+    data: TokenSourceConfig | PromptDataConfig, outcomes: Iterator[tuple[Source, Outcome]]
+) -> Iterator[Example]:
+    """Yield the examples that are used, without repeats if data.deduplicate says so. Each dropped row is counted."""
     seen: set[int] = set()
-    for source, row in parsed:
-        try:
-            example = to_example(source, row)
-            for text in () if isinstance(example, str) else example.texts:
-                rows.check_unicode(text)
-            if data.has_row_weights and not isinstance(example, str):
-                example.weight = _row_weight(source, row)
-        except RowError as error:
-            source.bad_row(error, data.on_bad_row)
+    for source, example in outcomes:
+        if isinstance(example, RowError):
+            source.bad_row(example, data.on_bad_row)
             continue
         if data.deduplicate and not isinstance(example, str):
             documents = rows.template_texts(example.texts[0], [rows.DOCUMENTS])
@@ -269,7 +328,7 @@ def weight_column(weights: list[float | None]) -> dict[str, np.ndarray]:
     return {} if None in weights else {WEIGHT: np.array(weights, np.float64)}
 
 
-def both_sides(examples: Iterable[Example], eval_examples: Iterable[Example]) -> Iterator[Example]:
+def both_sides(examples: Iterable[Example], eval_examples: Iterable[Example]) -> Generator[Example]:
     """The examples of data.path, and then those of data.eval_path, all held out."""
     yield from examples
     for example in eval_examples:

@@ -28,10 +28,11 @@ from rlhf_cli.data.prepare.comparisons import (
     comparison_rows,
     fit_sequences,
 )
-from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples
+from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count
 from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.labels import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
-from rlhf_cli.data.prepare.parallel import Tokenization
+from rlhf_cli.data.prepare.parallel import Encode, Tokenization, only_parsing
+from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.prepare.text import load_tokens, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths
@@ -72,9 +73,9 @@ def prepare_feedback(
 
     def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
         percentage = data.validation_split_percentage
-        examples = both_sides(_split_examples(data, sources), _examples(data, eval_sources))
         encoder = make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "dpo")
+        examples = both_sides(_split_examples(data, sources, tokenization.encode), _examples(data, eval_sources))
         chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless))
         return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}, has_images), percentage)}
 
@@ -156,25 +157,25 @@ def _summary(example: Example) -> tuple[int, tuple[float, ...]]:
     return row_digest(replace(row, messages=row.messages[: row.num_context])), example.ranks
 
 
-def _split_examples(data: FeedbackDataConfig, sources: Sequence[Source]) -> Iterator[Example]:
+def _split_examples(data: FeedbackDataConfig, sources: Sequence[Source], encode: Encode) -> Iterator[Example]:
     """The examples of data.path with their sides. A mixture of pairs is split as in the other stages."""
     percentage = data.validation_split_percentage
-    summaries = list(map(_summary, _examples(data, sources))) if percentage else []
+    summaries = list(map(_summary, _examples(data, sources, only_parsing(encode)))) if percentage else []
 
     def choose(rows: np.ndarray) -> set[int]:
         return choose_held_out([summaries[row] for row in rows], percentage)
 
     if data.splits_each_path and percentage:
         are_pairs = all(len(labels) == 2 for _, labels in summaries)
-        yield from split_mixture(data, partial(_examples, data, sources), choose=None if are_pairs else choose)
+        yield from split_mixture(data, partial(_examples, data, sources), encode, choose=None if are_pairs else choose)
         return
     held_out = choose_held_out(summaries, percentage)
-    for number, example in enumerate(_examples(data, sources)):
+    for number, example in enumerate(_examples(data, sources, encode)):
         example.held_out = number in held_out
         yield example
 
 
-def _examples(data: FeedbackDataConfig, sources: Sequence[Source]) -> Iterator[Example]:
+def _examples(data: FeedbackDataConfig, sources: Sequence[Source], encode: Encode | None = None) -> Iterator[Example]:
     def to_example(source: Source, row: ParsedRow) -> Example | str:
         texts: tuple[TrainingRow, ...]
         if isinstance(row, PairRow) and row.prompt is not None:
@@ -189,7 +190,7 @@ def _examples(data: FeedbackDataConfig, sources: Sequence[Source]) -> Iterator[E
             return "an empty response"
         return example if len(set(example.digests)) == len(example.texts) else IDENTICAL
 
-    return read_examples(data, parsed_rows(data, sources), to_example)
+    return parse_examples(data, sources, to_example, encode)
 
 
 def _is_desirable(data: FeedbackDataConfig, source: Source, row: DialogueRow) -> bool:

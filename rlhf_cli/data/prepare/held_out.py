@@ -13,6 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from rlhf_cli.data.prepare.examples import Example, eval_count
+from rlhf_cli.data.prepare.parallel import Encode, only_parsing
 from rlhf_cli.data.rows import DialogueRow, row_digest, split_response
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
 from rlhf_cli.options.schema import LearningSourceConfig
@@ -47,6 +48,7 @@ def prompt_key(example: Example) -> int:
     """Return a digest of the row's prompt, or its `row_key` if it has none."""
     text = example.texts[0]
     if isinstance(text, DialogueRow) and text.num_context:
+        assert text.messages, "a worker has replaced them with tokens"
         return row_digest(replace(text, messages=text.messages[: text.num_context]))
     return row_key(example)
 
@@ -121,17 +123,19 @@ def held_out_per_entry(
 
 def split_mixture(
     data: LearningSourceConfig,
-    read: Callable[[], Iterator[Example]],
+    read: Callable[[Encode | None], Iterator[Example]],
+    encode: Encode | None = None,
     seed: int = 0,
     choose: Callable[[np.ndarray], set[int]] | None = None,
 ) -> Iterator[Example]:
     """Yield the examples of `read`. Those of a mixture are read twice, and get their side by `held_out_per_entry`."""
     if not (data.splits_each_path and data.splits_rows):
-        yield from read()
+        yield from read(encode)
         return
-    found = np.array([(_shared_key(example), example.source.number) for example in read()], np.uint64).reshape(-1, 2)
+    parsed = read(only_parsing(encode))
+    found = np.array([(_shared_key(example), example.source.number) for example in parsed], np.uint64).reshape(-1, 2)
     sides = held_out_per_entry(found[:, 0], found[:, 1], data.validation_split_percentage, seed, choose)
-    for example, is_held_out in zip(read(), sides.tolist(), strict=True):
+    for example, is_held_out in zip(read(encode), sides.tolist(), strict=True):
         example.held_out = is_held_out
         yield example
 

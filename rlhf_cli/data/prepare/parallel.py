@@ -5,10 +5,11 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
 from datetime import timedelta
 from functools import cached_property, partial
+from itertools import chain, islice
 
 import numpy as np
 
@@ -36,6 +37,7 @@ MAX_REPORT_SECONDS = 60.0
 
 # From an example with all its tokens to the sequences that are used, or to the reason why the example is dropped.
 Fit = Callable[[Example], list[Tokens] | str]
+Encode = Callable[[list[rows.TrainingRow]], list[EncodedRow | RowError]]
 
 
 class Tokenization:
@@ -59,23 +61,21 @@ class Tokenization:
         score_token: ScoreToken = OWN_TOKEN,
     ):
         self._on_bad_row = data.on_bad_row
-        self._encode = partial(tokenize_rows, encoder, template, purpose=purpose, loss_on=loss_on)
+        self.encode: Encode = partial(tokenize_rows, encoder, template, purpose=purpose, loss_on=loss_on)
         if purpose == "reward":
-            self._encode = partial(tokenize_for_training, encoder, template, score_token)
+            self.encode = partial(tokenize_for_training, encoder, template, score_token)
         self._progress = RowProgress("tokenizing", sources, data.limit, report)
 
-    def chunks(self, examples: Iterable[Example], fit: Fit) -> Iterator[list[Example]]:
+    def chunks(self, examples: Generator[Example], fit: Fit) -> Iterator[list[Example]]:
         """Yield all examples in order, each with its sequences; a dropped example has none.
 
         An example that already has sequences keeps them as its tokens.
         """
         # Reading runs ahead by a number of chunks that depends on the cores, so these counts are added after its own.
         dropped: dict[int, tuple[Source, Counter[str]]] = {}
-        for chunk, results in map_chunks(self._encode, _in_chunks(examples), _texts, _total_size):
-            encoded = iter(results)
+        for chunk in self._encoded_chunks(examples):
             for example in chunk:
-                own = [] if example.sequences else [next(encoded) for _ in example.texts]
-                if (reason := self._finish(example, own, fit)) is not None:
+                if (reason := self._finish(example, fit)) is not None:
                     example.sequences = []
                     dropped.setdefault(id(example.source), (example.source, Counter()))[1][reason] += 1
             self._progress.advance(len(chunk))
@@ -83,10 +83,22 @@ class Tokenization:
         for source, counts in dropped.values():
             source.stats.dropped.update(counts)
 
-    def _finish(self, example: Example, encoded: list[EncodedRow | RowError], fit: Fit) -> str | None:
+    def _encoded_chunks(self, examples: Generator[Example]) -> Iterator[list[Example]]:
+        """Start workers only once there is text that was not tokenized while it was parsed."""
+        chunks = _in_chunks(examples)
+        with closing(examples):  # they may have workers, too
+            for first in chunks:
+                if not _without_tokens(first):
+                    yield first
+                    continue
+                for chunk, results in map_chunks(self.encode, chain([first], chunks), _texts, _total_size):
+                    assign_tokens(_without_tokens(chunk), results)
+                    yield chunk
+
+    def _finish(self, example: Example, fit: Fit) -> str | None:
         """Give an example its sequences and count them. Returns the reason if it is dropped."""
         notes: dict[str, None] = {}
-        for found in encoded:
+        for found in example.encoded:
             if isinstance(found, RowError):
                 raise_unless_skipped(found, self._on_bad_row)
                 return found.reason
@@ -109,6 +121,18 @@ class Tokenization:
         for note in notes:
             stats.template_notes[note] += 1
         return None
+
+
+def assign_tokens(examples: list[Example], results: list[EncodedRow | RowError]) -> None:
+    """Give the examples the results for their texts, in order."""
+    remaining = iter(results)
+    for example in examples:
+        example.encoded = list(islice(remaining, len(example.texts)))
+
+
+def only_parsing(encode: Encode | None) -> Encode | None:
+    """Return the `encode` for a pass that needs no tokens. It uses workers if the given one does."""
+    return None if encode is None else lambda texts: []
 
 
 def exceeds(example: Example, limit: int) -> bool:
@@ -147,10 +171,12 @@ def _total_size(chunk: list[Example]) -> int:
     return sum(example.size for example in chunk)
 
 
+def _without_tokens(chunk: list[Example]) -> list[Example]:
+    return [example for example in chunk if not (example.sequences or example.encoded)]
+
+
 def _texts(chunk: list[Example]) -> list[rows.TrainingRow]:
-    """Return the rows that a worker has to tokenize, without the copy of the raw row that their columns carry."""
-    texts = (text for example in chunk if not example.sequences for text in example.texts)
-    return [replace(text, columns=dict(text.columns)) for text in texts]
+    return [text for example in _without_tokens(chunk) for text in example.bare_texts]
 
 
 class RowProgress:

@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from hashlib import blake2b
@@ -465,7 +465,7 @@ class PromptReader:
             "special_tokens": [self.encoder.bos_id, repr(sorted(tokenizer.special_tokens_map.items()))],
         }
 
-    def _examples(self) -> Iterator[Example]:
+    def _examples(self) -> Generator[Example]:
         sources = self.sources
         source_numbers = self._writer.index["source"]
         for number, row, ids in self._writer.read(np.arange(len(source_numbers))):

@@ -27,13 +27,12 @@ from rlhf_cli.data.prepare.examples import (
     Example,
     both_sides,
     eval_count,
-    parsed_rows,
-    read_examples,
     shown,
     weight_column,
 )
 from rlhf_cli.data.prepare.held_out import split_mixture
-from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
+from rlhf_cli.data.prepare.parallel import Encode, Tokenization, exceeds
+from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
 from rlhf_cli.data.prepare.tokenized import TokenCheck, is_text_first, warn_of_unread_mask
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
@@ -89,8 +88,10 @@ def prepare_text(
     def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
         encoder = tokenize.make_encoder(tokenizer, processor, has_images)
         read = partial(text_examples, data, sources, encoder)
-        examples = both_sides(split_mixture(data, read), text_examples(data, eval_sources, encoder))
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "sft", data.loss_on)
+        examples = both_sides(
+            split_mixture(data, read, tokenization.encode), text_examples(data, eval_sources, encoder)
+        )
         chunks = tokenization.chunks(examples, partial(_fit, data))
         train_rows = write_tokens(folder, chunks, partial(_columns, has_images), data.validation_split_percentage)
         for stats in (source.stats for source in sources):
@@ -137,12 +138,12 @@ def _fit_with_images(example: Example, limit: int, is_long: bool) -> list[Tokens
 def train_texts(data: DataConfig, template: Template) -> Iterator[str]:
     """The texts of the training side as the model will see them, to train a tokenizer on: dialogues in their template,
     whose own words a tokenizer of words or characters has to know."""
-    read = partial(text_examples, data, open_sources(data, data.path))
+    read = partial(text_examples, data, open_sources(data, data.path), None)
     return shown(partial(split_mixture, data, read), data.validation_split_percentage, template)
 
 
 def text_examples(
-    data: DataConfig, sources: Sequence[Source], encoder: tokenize.Encoder | None = None
+    data: DataConfig, sources: Sequence[Source], encoder: tokenize.Encoder | None = None, encode: Encode | None = None
 ) -> Iterator[Example]:
     """Yield the examples of SFT, without filtered rows. `encoder` is None while the tokenizer is being trained."""
     tokenizer = None if encoder is None else encoder.tokenizer
@@ -171,7 +172,7 @@ def text_examples(
         text = to_training(row)
         return rows.drop_reason(text, data.filters) or Example(source, (text,))
 
-    examples = read_examples(data, parsed_rows(data, sources, data.row_format, tokenizer), to_example)
+    examples = parse_examples(data, sources, to_example, encode, data.row_format, tokenizer)
     for _, own in groupby(examples, lambda example: example.source.number if data.splits_each_path else 0):
         yield from cut_lone_document(own, data.validation_split_percentage, data.splits_each_path)
 

@@ -8,7 +8,7 @@ import reprlib
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
 from rlhf_cli.data.parse.messages import is_conversation
 from rlhf_cli.data.read.json_shapes import (
@@ -54,7 +54,26 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys)
 
 
-def read_json(file: Path, options: ReadOptions) -> Rows:
+class JsonLine(NamedTuple):
+    """A row of a JSON Lines file, which another process can decode. `source` and `line` are as in `Row`."""
+
+    text: str
+    source: str
+    line: int
+
+    def decode(self) -> Row | RowError:
+        if FENCE.fullmatch(self.text):
+            return RowError(self.source, "not valid JSON", FENCE_ADVICE)
+        try:
+            return _as_row(DECODER.decode(self.text), self.source, self.line)
+        except INVALID_JSON as error:
+            return RowError(self.source, "not valid JSON", f"{error} (each line must hold one row)")
+
+
+LazyRow = Row | RowError | JsonLine
+
+
+def read_json(file: Path, options: ReadOptions) -> Iterator[LazyRow]:
     """Read one row per line, a list of rows, an object that holds the rows, or a single row.
 
     A row is an object or a list of messages.
@@ -100,7 +119,7 @@ def _has_one_row_per_line(file: Path, options: ReadOptions) -> bool:
     return has_more or (named_so and not isinstance(value, list) and not holds_rows)
 
 
-def _read_lines(file: Path, options: ReadOptions) -> Rows:
+def _read_lines(file: Path, options: ReadOptions) -> Iterator[LazyRow]:
     with open_text(file) as handle:
         for number, line in enumerate(bounded_lines(handle, options.max_row_size), start=1):
             where = f"{file}:{number}"
@@ -109,16 +128,7 @@ def _read_lines(file: Path, options: ReadOptions) -> Rows:
             elif problem := encoding_problem(line):
                 yield RowError(where, NOT_UTF8, problem[1])
             elif text := line.strip(PADDING):
-                yield _parse_line(text, where, number)
-
-
-def _parse_line(line: str, where: str, number: int) -> Row | RowError:
-    if FENCE.fullmatch(line):
-        return RowError(where, "not valid JSON", FENCE_ADVICE)
-    try:
-        return _as_row(DECODER.decode(line), where, number)
-    except INVALID_JSON as error:
-        return RowError(where, "not valid JSON", f"{error} (each line must hold one row)")
+                yield JsonLine(text, where, number)
 
 
 def _as_row(value: Any, where: str, line: int, kind: str | None = None) -> Row | RowError:

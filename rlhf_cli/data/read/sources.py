@@ -8,6 +8,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import blake2b
@@ -20,7 +21,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
-from rlhf_cli.data.read.json_files import read_json
+from rlhf_cli.data.read.json_files import JsonLine, LazyRow, read_json
 from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
 from rlhf_cli.data.read.tables import ARROW_BATCH_ROWS, count_parquet_rows, read_delimited, read_parquet, rows_that_fit
@@ -33,7 +34,7 @@ from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.manifest import read_manifest
 
-READERS: dict[str, Callable[[Path, ReadOptions], Rows]] = {
+READERS: dict[str, Callable[[Path, ReadOptions], Iterator[LazyRow]]] = {
     ".json": read_json,
     ".jsonl": read_json,
     ".ndjson": read_json,
@@ -63,6 +64,7 @@ class SourceStats:
     Attributes:
         formats: The formats in which the rows were read.
         other_columns: Columns that no format uses.
+        listed_columns: All that `other_columns` has ever had, since a stage removes those that it reads itself.
         rows: Rows read.
         kept: Rows left after all filters, which have `sequences`, `tokens` and `trained_tokens` (those with a loss).
         images: Of these rows. `image_tokens` of the `tokens` hold their features.
@@ -77,6 +79,7 @@ class SourceStats:
 
     formats: list[str] = field(default_factory=list)
     other_columns: list[str] = field(default_factory=list)
+    listed_columns: set[str] = field(default_factory=set)
     rows: int = 0
     kept: int = 0
     dropped: Counter[str] = field(default_factory=Counter)
@@ -108,6 +111,7 @@ class Source:
         column_types: The result of `cells.column_types` for each table that was read, by the number of its file.
         stats: Statistics of the last pass over the rows.
         on_media: Is called for each row that refers to an image, a video or audio, with its images or its fault.
+        on_warning: Receives the text and the subject of each new warning, instead of the user.
     """
 
     data: SourceConfig
@@ -125,6 +129,7 @@ class Source:
     column_types: dict[int, dict[str, str]] = field(default_factory=dict)
     stats: SourceStats = field(default_factory=SourceStats)
     on_media: Callable[[Source, Images, str], None] | None = None
+    on_warning: Callable[[str, str], None] | None = None
 
     @cached_property
     def hub(self) -> Any:
@@ -155,7 +160,17 @@ class Source:
         """Report a remark on the content, once per subject, and record it for runs that read the cache instead."""
         if (key := subject or text) not in self.stats.warnings and len(self.stats.warnings) < MAX_WARNINGS:
             self.stats.warnings[key] = text
-            notify("suspect_data", text)
+            if self.on_warning is None:
+                notify("suspect_data", text)
+            else:
+                self.on_warning(text, subject)
+
+    def detached(self, on_warning: Callable[[str, str], None]) -> Source:
+        """Return a copy with new statistics, which reports nothing to the user."""
+        source = copy(self)
+        source.stats = SourceStats()
+        source.on_warning = on_warning
+        return source
 
     def bad_row(self, error: RowError, on_bad_row: str) -> None:
         """Count a row that cannot be used, or raise DataError, depending on `data.on_bad_row`."""
@@ -166,6 +181,7 @@ class Source:
         """Return the source's entry in the manifest. `trained` adds the number of trained tokens."""
         info = {"path": self.path, "digest": self.digest, **vars(self.stats)}
         info["warnings"] = list(self.stats.warnings.values())
+        del info["listed_columns"]
         if not trained:
             del info["trained_tokens"]
         for name in ("images", "image_tokens", "images_digest", "longest", "cell_types", "warnings", "template_notes"):
@@ -386,8 +402,8 @@ def read_files(source: Source, columns: Mapping[str, str], start: int = 0) -> It
     """Like `read_rows`, with one iterator for each file from the number `start` on."""
     options = _read_options(source, columns or source.data.columns)
 
-    def mapped(rows: Rows, name: str, folder: Path, file_name: str = "") -> Rows:
-        checked = _checked(rows, name, folder, file_name)
+    def mapped(rows: Iterator[LazyRow], name: str, folder: Path, file_name: str = "") -> Rows:
+        checked = (_placed(row, folder, file_name) for row in _checked(rows, name))
         return _mapped(checked, source, name, columns) if columns else checked
 
     def rows_of(file: Path) -> Rows:
@@ -403,6 +419,28 @@ def read_files(source: Source, columns: Mapping[str, str], start: int = 0) -> It
     else:
         for number in range(start, len(source.files)):
             yield rows_of(source.files[number])
+
+
+def read_files_lazily(source: Source, columns: Mapping[str, str]) -> Iterator[Iterator[LazyRow]]:
+    """Like `read_files`, but leave JSON lines to `decoded_row` where no column is mapped and no split is sliced."""
+    if columns or source.splits or source.hub is not None:
+        yield from read_files(source, columns)
+        return
+    options = _read_options(source, source.data.columns)
+
+    def rows_of(file: Path) -> Iterator[LazyRow]:
+        folder = file.parent
+        for row in _checked(READERS[file_type(file)](file, options), str(file)):
+            yield row if isinstance(row, JsonLine) else _placed(row, folder, file.name)
+
+    yield from map(rows_of, source.files)
+
+
+def decoded_row(source: Source, file_number: int, row: LazyRow) -> Row | RowError:
+    if not isinstance(row, JsonLine):
+        return row
+    file = source.files[file_number]
+    return _placed(row, file.parent, file.name)
 
 
 def read_file(source: Source, file_number: int) -> Rows:
@@ -443,18 +481,24 @@ def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
     )
 
 
-def _checked(rows: Rows, name: str, folder: Path, file_name: str) -> Rows:
-    """Give one file's rows their place. Raises DataError if the file is corrupt or has no rows."""
+def _placed(row: LazyRow, folder: Path, file_name: str) -> Row | RowError:
+    """Decode a reader's row, check its depth, and give it its place."""
+    if isinstance(row, JsonLine):
+        row = row.decode()
+    if isinstance(row, RowError):
+        return row
+    if is_too_deep(row.values):
+        column = next(column for column, value in row.values.items() if is_too_deep([value]))
+        return RowError(row.source, "nested too deeply", f"{column!r} has {MAX_NESTING} levels or more")
+    return row._replace(folder=folder, file_name=file_name)
+
+
+def _checked(rows: Iterator[LazyRow], name: str) -> Iterator[LazyRow]:
+    """Yield one file's rows. Raises DataError if the file is corrupt or has no rows."""
     last = ""
     try:
         for row in rows:
-            if isinstance(row, Row) and is_too_deep(row.values):
-                column = next(column for column, value in row.values.items() if is_too_deep([value]))
-                yield RowError(row.source, "nested too deeply", f"{column!r} has {MAX_NESTING} levels or more")
-            elif isinstance(row, Row):
-                yield row._replace(folder=folder, file_name=file_name)
-            else:
-                yield row
+            yield row
             last = row.source
     except (OSError, EOFError, zlib.error, UnicodeError) as error:
         raise DataError(f"{name}: cannot be read{last and f' after {last}'}: {error}") from error

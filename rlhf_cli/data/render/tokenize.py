@@ -332,6 +332,7 @@ def fit_length(tokens: Tokens, max_length: int, overlong: str) -> list[Tokens] |
     else:
         starts = range(0, len(ids) - 1, max_length - 1)
         found = [Tokens(ids[s : s + max_length], trained[s : s + max_length]) for s in starts]
-    # nothing predicts the first token of a sequence
-    found = [Tokens(i, np.concatenate([[False], t[1:]])) for i, t in found if t[1:].any()]
+    found = [Tokens(i, t.copy()) for i, t in found if np.count_nonzero(t[1:])]
+    for _, mask in found:
+        mask[0] = False  # nothing predicts the first token of a sequence
     return found or NOTHING_TRAINED
