@@ -154,13 +154,13 @@ def check_space(directory: Path, num_bytes: int, what: str) -> None:
         )
 
 
-def digest_file(path: Path) -> str:
-    """sha256 of a file's bytes, as hex."""
+def digest_file(path: Path, algorithm: Callable[[], Any] = hashlib.sha256) -> str:
+    """The digest of a file's bytes, as hex."""
     with path.open("rb") as file:
-        total = hashlib.sha256()
+        total = algorithm()
         while block := file.read(1 << 20):
             total.update(block)
-        return total.hexdigest()
+        return str(total.hexdigest())
 
 
 def cached_digest(path: Path) -> str:

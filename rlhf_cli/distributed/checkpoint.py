@@ -3,7 +3,9 @@
     <name>/...          one directory per part, such as the engine's optimizer state
     rng-00000.json      random number generators of each rank
     loop_state.json     schema version, step, world size, and what the training loop wants to find again
-    digests.json        sha256 of each of these files; written last
+    checksums.json      XXH3-128 of the parts' and the generators' files
+    digests.json        SHA-256 of the two files above; written last. Every release can verify it, and so rejects a
+                        newer format instead of taking it for corrupt and starting over
 
 A checkpoint is written under a temporary name and renamed when it is complete, so that a process killed at any moment
 leaves the older ones valid. All ranks must see the same directory.
@@ -23,16 +25,25 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from safetensors import SafetensorError
+from xxhash import xxh3_128
 
-from rlhf_cli.common.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
+from rlhf_cli.common.files import (
+    check_space,
+    digest_file,
+    digest_files,
+    follow_umask,
+    put_in_place,
+    sync,
+    write_json,
+)
 from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.ranks import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.store.bases import carry_model
-from rlhf_cli.store.layout import CHECKPOINTS, DIGESTS, PARTIAL_PREFIX, unnamed_checkpoints
+from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, DIGESTS, PARTIAL_PREFIX, unnamed_checkpoints
 from rlhf_cli.store.needed import why_needed
 
-SCHEMA_VERSION = 2  # in version 1, optimizer state always has Adam's moments
+SCHEMA_VERSION = 3  # before 3, digests.json lists all files; in 1, optimizer state always has Adam's moments
 LOOP_STATE = "loop_state.json"
 OLD = ".old-"  # before the name of a checkpoint that is being replaced
 HEADROOM_BYTES = 64 * 2**20  # index, RNG and loop state, and room for the log files beside them
@@ -85,19 +96,18 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
     try:
         with failing_together():
             _write(aside, ranks, parts)
-            if ranks.is_main:
-                state = {"schema_version": SCHEMA_VERSION, "step": step, "world_size": ranks.world_size}
-                write_json(aside / LOOP_STATE, state | {"loop": loop_state})
         files = broadcast_object([str(p.relative_to(aside)) for p in sorted(aside.rglob("*")) if p.is_file()])
-        digests = {}
+        checksums = {}
         with failing_together():
             for file in files[ranks.rank :: ranks.world_size]:
                 follow_umask(aside / file)
                 sync(aside / file)
-                digests[file] = digest_file(aside / file)
-        everywhere = gather_objects(digests)
+                checksums[file] = _checksum(aside / file)
+        everywhere = gather_objects(checksums)
         with failing_together():
             if ranks.is_main:
+                state = {"schema_version": SCHEMA_VERSION, "step": step, "world_size": ranks.world_size}
+                write_json(aside / LOOP_STATE, state | {"loop": loop_state})
                 seal(aside, final, {file: digest for found in everywhere for file, digest in found.items()})
     except RunFailed:
         if ranks.is_main:
@@ -111,12 +121,17 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
                     remove(path)
 
 
-def seal(aside: Path, final: Path, digests: Mapping[str, str]) -> None:
+def _checksum(file: Path) -> str:
+    return digest_file(file, xxh3_128)
+
+
+def seal(aside: Path, final: Path, checksums: Mapping[str, str]) -> None:
     """Complete a checkpoint under its temporary name."""
     if why_needed(final):
         carry_model(final, aside)
-    write_json(aside / DIGESTS, digests)
-    for directory in {(aside / file).parent for file in digests}:
+    write_json(aside / CHECKSUMS, checksums)
+    write_json(aside / DIGESTS, {file: digest_file(aside / file) for file in (LOOP_STATE, CHECKSUMS)})
+    for directory in {(aside / file).parent for file in checksums}:
         sync(directory)
 
 
@@ -226,10 +241,17 @@ def find_damage(path: Path) -> str | None:
         return f"file {DIGESTS}: not readable"
     if not isinstance(digests, dict) or LOOP_STATE not in digests:
         return f"file {DIGESTS}: incomplete"
+    if damage := _changed_file(path, digests, digest_file):
+        return damage
+    checksums = json.loads((path / CHECKSUMS).read_text(encoding="utf-8")) if CHECKSUMS in digests else {}
+    return _changed_file(path, checksums, _checksum)
+
+
+def _changed_file(path: Path, digests: Mapping[str, str], digest_of: Callable[[Path], str]) -> str | None:
     for file in digests:
         if not (path / file).is_file():
             return f"file {file}: missing"
-    for file, digest in zip(digests, digest_files(path / file for file in digests), strict=True):
+    for file, digest in zip(digests, digest_files((path / file for file in digests), digest_of), strict=True):
         if digest != digests[file]:
             return f"file {file}: digest differs"
     return None

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.common.files import read_object
-from rlhf_cli.store.layout import CHECKPOINTS, MODELS
+from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, MODELS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import has_result, read_manifest
 from rlhf_cli.store.needed import Reader, is_superseded, why_needed
@@ -17,7 +17,9 @@ from rlhf_cli.store.versions import is_set_aside
 
 WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
 # The files of a checkpoint that still has its temporary name, because its run was killed while saving.
-PARTIAL = re.compile(r"\w+/(state-\d{5}-\d{3}\.safetensors|index\.json)|rng-\d{5}\.json|(loop_state|digests)\.json")
+PARTIAL = re.compile(
+    r"\w+/(state-\d{5}-\d{3}\.safetensors|index\.json)|rng-\d{5}\.json|(loop_state|checksums|digests)\.json"
+)
 
 
 class Verdict(NamedTuple):
@@ -90,7 +92,8 @@ def _own_files(folder: Path) -> list[Path]:
     elif re.fullmatch(r"\.tmp-step_\d{8}", folder.name):
         names = [name for path in folder.rglob("*") if PARTIAL.fullmatch(name := str(path.relative_to(folder)))]
     elif re.fullmatch(r"step_\d{8}", folder.name) and (digests := read_object(folder / "digests.json")):
-        names = [".lock", *digests, "digests.json"]  # the record goes last, so that a cut deletion can be repeated
+        # The records go last, so that a cut deletion can be repeated.
+        names = [".lock", *read_object(folder / CHECKSUMS), *digests, "digests.json"]
     paths = [folder / name for name in dict.fromkeys(names)]
     return [path for path in paths if path.is_file() and path == path.resolve() and path.is_relative_to(folder)]
 

@@ -14,6 +14,7 @@ ADAPTER = "adapter_config.json"
 RUN_CONFIG = "config.yaml"
 CHECKPOINTS = "checkpoints"
 PARTIAL_PREFIX = ".tmp-"  # before the name of a checkpoint that is being written or deleted
+CHECKSUMS = "checksums.json"  # of a checkpoint's files that DIGESTS does not list
 DIGESTS = "digests.json"  # the last file that is written into a checkpoint
 ADAPTER_MARKS = ".adapters"  # in a run or checkpoint: see store/bases.py
 # The folders of a run that can hold a model.

@@ -9,20 +9,21 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.common.files import read_object
+from rlhf_cli.common.files import cached_digest, read_object
 from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.store.bases import adapters_of
-from rlhf_cli.store.layout import CHECKPOINTS, MODELS, has_model
+from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, MODELS, has_model
 from rlhf_cli.store.manifest import has_result, read_manifest
 from rlhf_cli.store.versions import current_place, is_set_aside
 
 
 class Reader(NamedTuple):
-    """A run, with the paths of its inputs and the digests of their files."""
+    """A run, with the paths of its inputs and the digests and sizes of their files."""
 
     run_dir: Path
     paths: Collection[Path]
     digests: Collection[str]
+    sizes: Collection[int | None]
 
 
 def why_needed(weights: Path, readers: Sequence[Reader] = ()) -> str | None:
@@ -71,6 +72,8 @@ def _has_read(reader: Reader, run: Path, folder: Path) -> bool:
     digests = read_object(folder / "digests.json") | {name: stamp.get("digest") for name, stamp in stamps.items()}
     if any(str(digest) in reader.digests for name, digest in digests.items() if name.endswith(".safetensors")):
         return True
+    if _has_read_checksummed(reader, folder):
+        return True
     names = [run.name]
     if not stamps:  # otherwise that name now leads to the model of the new run
         names.append(current_place(run).name)
@@ -78,6 +81,14 @@ def _has_read(reader: Reader, run: Path, folder: Path) -> bool:
     if is_result:
         endings += [(name,) for name in names]
     return any(path.parts[-len(ending) :] == ending for path in reader.paths for ending in endings)
+
+
+def _has_read_checksummed(reader: Reader, checkpoint: Path) -> bool:
+    """A reader records the SHA-256 of all weights, which the checkpoint does not store. One file of them suffices."""
+    files = (checkpoint / name for name in read_object(checkpoint / CHECKSUMS) if name.endswith(".safetensors"))
+    sizes = sorted((file.stat().st_size, file) for file in files if file.is_file())
+    smallest = next((file for size, file in sizes if size in reader.sizes), None)
+    return smallest is not None and cached_digest(smallest) in reader.digests
 
 
 def is_superseded(run: Path) -> bool:

@@ -30,7 +30,7 @@ def write_run(run, status="complete", **more):
 
 def made_from(*digests):
     """The record of a model that has been moved since."""
-    stamps = {f"{number}.safetensors": {"digest": digest} for number, digest in enumerate(digests)}
+    stamps = {f"{number}.safetensors": {"digest": digest, "size": 2} for number, digest in enumerate(digests)}
     return {"inputs": [{"option": "model.path", "kind": "model", "path": "/old/place", "split": "", "files": stamps}]}
 
 
@@ -98,6 +98,17 @@ def test_weights_that_another_run_has_read_are_kept_after_a_move(tmp_path):
     write_text(tmp_path / "child/config.yaml", f"stage: ppo\nmodel:\n  path: runs/named/{STEP}\n")
     assert not deleted(tmp_path, tmp_path / "a")
     assert all(name.startswith(".replaced/a.1/checkpoints/") for name in deleted(tmp_path))
+
+
+def test_a_checkpoint_with_checksums_is_recognized_by_its_content(tmp_path):
+    for name in ("aa", "bb"):
+        write_run(tmp_path / name)
+        write_text(tmp_path / name / STEP / STATE, name)
+        write_json(tmp_path / name / STEP / "checksums.json", {STATE: "0"})
+        write_json(tmp_path / name / STEP / "digests.json", {"loop_state.json": "0", "checksums.json": "0"})
+    write_run(tmp_path / "child", "interrupted", made_from=made_from(sha256(b"aa").hexdigest()))
+    assert all(name.startswith("bb/") for name in deleted(tmp_path))
+    assert not (tmp_path / "bb" / STEP).exists()
 
 
 def test_links_are_not_followed(tmp_path, capsys):

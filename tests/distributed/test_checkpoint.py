@@ -9,6 +9,7 @@ import shutil
 import signal
 from collections.abc import Callable
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -61,8 +62,8 @@ def flip_a_bit(path: Path) -> None:
 
 def test_save_and_load(run_on_ranks: Any, tmp_path: Path) -> None:
     assert run_on_ranks(2, f"{HERE}:save_steps", run_dir=str(tmp_path), steps=[500]) == [names(500)] * 2
-    files = ["engine/part-0", "engine/part-1", "loop_state.json", "rng-00000.json", "rng-00001.json"]
-    assert sorted(json.loads((tmp_path / "checkpoints/step_00000500/digests.json").read_text())) == files
+    files = ["engine/part-0", "engine/part-1", "rng-00000.json", "rng-00001.json"]
+    assert sorted(json.loads((tmp_path / "checkpoints/step_00000500/checksums.json").read_text())) == files
     for result in run_on_ranks(2, f"{HERE}:load_newest", run_dir=str(tmp_path)):
         assert result[:3] == ("step_00000500", True, ["part-0", "part-1"])
     # On another number of ranks random numbers are seeded from (seed, rank, step).
@@ -73,7 +74,7 @@ def test_save_and_load(run_on_ranks: Any, tmp_path: Path) -> None:
     assert drawn == float(torch.rand(()))
     set_rng_state(before)
     (tmp_path / "loop_state.json").write_text('{"schema_version": 99}')
-    with pytest.raises(CheckpointError, match="has format 99, this version of rlhf reads formats up to 2"):
+    with pytest.raises(CheckpointError, match="has format 99, this version of rlhf reads formats up to 3"):
         checkpoint.load(tmp_path, {}, Ranks(0, 1, 0, torch.device("cpu")), seed=0)
 
 
@@ -96,6 +97,8 @@ def test_old_ones_are_pruned_and_the_same_step_is_replaced(run_on_ranks: Any, tm
     [
         ("engine/part-0", flip_a_bit, "digest differs"),
         ("engine/part-0", Path.unlink, "missing"),
+        ("loop_state.json", flip_a_bit, "digest differs"),
+        ("checksums.json", lambda path: path.write_text("{}"), "digest differs"),
         ("digests.json", Path.unlink, "missing"),
         ("digests.json", lambda path: path.write_text('{"loop_state.json": "12'), "not readable"),
         ("digests.json", lambda path: path.write_text("{}"), "incomplete"),
@@ -113,6 +116,16 @@ def test_damaged_falls_back(
     shutil.rmtree(older)
     assert checkpoint.newest_valid(tmp_path) is None
     assert notices.handler.notices[1].message.endswith("no older checkpoint")
+
+
+def test_format_2_is_verified_with_sha256(tmp_path: Path) -> None:
+    files = {"loop_state.json": b'{"schema_version": 2}', "weights": bytes(100)}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    (tmp_path / "digests.json").write_text(json.dumps({name: sha256(files[name]).hexdigest() for name in files}))
+    assert checkpoint.find_damage(tmp_path) is None
+    flip_a_bit(tmp_path / "weights")
+    assert checkpoint.find_damage(tmp_path) == "file weights: digest differs"
 
 
 @pytest.mark.parametrize("full", [False, True])

@@ -182,12 +182,14 @@ class StoredRun:
         """Return what the run names as its inputs, even if one of its files is corrupt or it has not started."""
         paths: list[str | None] = []
         digests = []
+        sizes = []
         with suppress(RlhfError, OSError):
             paths += [named.path for named in named_inputs(self.config)]
         with suppress(RlhfError, OSError):
             paths += [stored.recorded.path for stored in self.inputs.values()]
             digests += [stamp["digest"] for stored in self.inputs.values() for stamp in stored.files.values()]
+            sizes += [stamp.get("size") for stored in self.inputs.values() for stamp in stored.files.values()]
         # Releases up to 0.4.0 have these entries alone, and only they resolve links.
         paths += [*(self.manifest.get("inputs") or {}), self.manifest.get("base_model")]
         paths += [parent.get("run_dir") for parent in self.manifest.get("parents", [])]
-        return Reader(self.path, {Path(path) for path in paths if path}, set(digests))
+        return Reader(self.path, {Path(path) for path in paths if path}, set(digests), set(sizes))
