@@ -6,6 +6,7 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -16,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.options.schema import LoadedModelConfig
 from rlhf_cli.training.plan.rl.memory import Estimate
-from rlhf_cli.training.plan.rl.sources import find_critic
+from rlhf_cli.training.plan.rl.sources import find_critic, token_mismatch
 from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ppo_models import (
@@ -175,6 +176,16 @@ def test_which_critic(made: Path) -> None:
     assert critic("lora", critic=str(made / "rm")).path == rm
     assert critic("rm", **HYDRA).path == policy
     assert critic("rm", advantage="rloo") is None
+
+
+def test_tokenizers_are_compared_again_only_after_a_change(made: Path) -> None:
+    bundle = pretrained_tokenizer_bundle(LoadedModelConfig(path=str(made / "sft" / "model")), "none")
+    question = (bundle, str(made / "rm" / "model"), None, False)
+    assert token_mismatch(*question) is None
+    with mock.patch("rlhf_cli.training.plan.rl.sources.tokenizer_of", side_effect=AssertionError):
+        assert token_mismatch(*question) is None
+    bundle.tokenizer.add_tokens(["<new>"])
+    assert "different tokenizer" in token_mismatch(*question)
 
 
 @pytest.mark.parametrize("hydra", [False, True])

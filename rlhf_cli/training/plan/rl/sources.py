@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from transformers import PretrainedConfig
 
@@ -30,6 +31,8 @@ AT_REST = {
     "offload": "in CPU memory between uses",
     "stream": "in CPU memory, copied to the GPU block by block",
 }
+# The results of `token_mismatch`, which takes seconds. They last as long as the policy's tokenizer: for one stage.
+_MISMATCHES: WeakKeyDictionary[object, dict[tuple[object, ...], str | None]] = WeakKeyDictionary()
 
 
 def frozen_placement(config: RlConfig, world_size: int) -> Placement:
@@ -96,6 +99,23 @@ def token_mismatch(
     allows_none: accept templates that `differ_by_rows`."""
     if bundle is None:
         return None
+    tokenizer = bundle.tokenizer
+    question = (path, revision, trust_remote_code, with_roles, allows_none)
+    key = (question, len(tokenizer), repr(tokenizer.special_tokens_map), repr(bundle.template), bundle.has_images)
+    known = _MISMATCHES.setdefault(tokenizer, {})
+    if key not in known:
+        known[key] = _compare_tokens(bundle, *question)
+    return known[key]
+
+
+def _compare_tokens(
+    bundle: TokenizerBundle,
+    path: str,
+    revision: str | None,
+    trust_remote_code: bool,
+    with_roles: bool,
+    allows_none: bool,
+) -> str | None:
     try:
         found = find(path)
         theirs = tokenizer_of(found, revision, trust_remote_code)
