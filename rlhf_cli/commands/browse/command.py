@@ -23,6 +23,7 @@ from rlhf_cli.reporting.analysis.stored import evaluation_files, training_files
 from rlhf_cli.reporting.serving import read_keys
 
 DEFAULT_PORT = 8642
+PAUSE_SECONDS = 0.05  # between two steps of indexing, in which a request gets its turn
 SECRET_FOLDER = Path("~/.cache/rlhf/browse")
 USAGE = "usage: rlhf browse RUN_DIR [port=N]"
 HELP = f"""\
@@ -55,9 +56,11 @@ def main(words: list[str]) -> int:
         tell(f"reading the responses of {run_dir}")
         index.update()
         counts = f"{index.num_responses(TRAINING):,} training and {index.num_responses(HELD_OUT):,} held-out responses"
+        if index.pending:
+            counts = "Older responses are still being read"
         with suppress(KeyboardInterrupt):
             print_wrapped(message(f"{counts}. Open this address; Ctrl-C stops the server.\n{server.url}"))
-            server.serve_forever()
+            server.serve_forever(PAUSE_SECONDS)
     return EXIT_DONE
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import math
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
@@ -24,6 +25,7 @@ from rlhf_cli.reporting.analysis.stored import (
 
 RESPONSES_PER_PAGE = 96
 MAX_GROUPS_PER_PAGE = 24
+STEP_BYTES = 2 << 20  # indexed at a time, in whole files; a page waits for the current step
 UNUSED_COLUMNS = ("token_ids", "tools")
 # A file's responses have consecutive ids, and a group has the id of its first response. Long values have tables of
 # their own, so that a query reads only those that it filters by. `selected` holds the result of the last query.
@@ -57,12 +59,21 @@ ORDERS = {
 class IndexedFile:
     """What is known of a file. `version` changes when a resumed run writes it again."""
 
-    version: tuple[object, ...] = ()
+    version: tuple[object, ...] | None = ()
     ids: range = range(0)
     largest_group: int = 1
     sources: set[str] = field(default_factory=set)
     endings: set[str] = field(default_factory=set)
     problem: str = ""
+
+
+class PendingFile(NamedTuple):
+    """A file that is still to be read. `age` counts the later files of its split."""
+
+    age: int
+    split: str
+    iteration: int
+    path: Path
 
 
 class Group(NamedTuple):
@@ -94,11 +105,16 @@ class Selection(NamedTuple):
 
 
 class Index:
-    """Not thread-safe. Nothing is written to the run directory."""
+    """Not thread-safe. Nothing is written to the run directory.
+
+    Attributes:
+        pending: The files that counts and selections still omit, the newest last.
+    """
 
     def __init__(self, run_dir: Path):
         self.run_dir = run_dir
         self.files: dict[str, dict[int, IndexedFile]] = {TRAINING: {}, HELD_OUT: {}}
+        self.pending: list[PendingFile] = []
         self._next_id = 0
         self._db = sqlite3.connect("", check_same_thread=False)  # an unlinked file, so a kill leaves nothing behind
         self._db.executescript(SCHEMA)
@@ -116,40 +132,57 @@ class Index:
         return sorted({name for file in self.files[split].values() for name in file.endings})
 
     def update(self) -> None:
-        """Read new and changed files, and forget removed ones. Raises RunFailed if the index cannot be written."""
-        try:
-            for split, paths in ((TRAINING, training_files(self.run_dir)), (HELD_OUT, evaluation_files(self.run_dir))):
-                for iteration in self.files[split].keys() - paths.keys():
+        """Forget changed and removed files, and queue the unread ones. Reads a step, unless one is due anyway."""
+        was_complete = not self.pending
+        pending = []
+        for split, paths in ((TRAINING, training_files(self.run_dir)), (HELD_OUT, evaluation_files(self.run_dir))):
+            for iteration, file in list(self.files[split].items()):
+                if iteration not in paths or file.version != _version(paths[iteration]):
                     self._forget(split, iteration)
-                for iteration, path in paths.items():
-                    self._update_file(split, iteration, path)
+            for age, (iteration, path) in enumerate(reversed(paths.items())):
+                if iteration not in self.files[split]:
+                    pending.append(PendingFile(age, split, iteration, path))
+        self.pending = sorted(pending, key=lambda file: (-file.age, file.split == TRAINING))
+        if was_complete:
+            self.read_step()
+
+    def read_step(self) -> None:
+        """Read the newest pending files."""
+        num_bytes = 0
+        while self.pending and num_bytes < STEP_BYTES:
+            _, split, iteration, path = self.pending.pop()
+            num_bytes += self._read_file(split, iteration, path)
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        """A transaction. Raises RunFailed if the index cannot be written."""
+        try:
+            with self._db:
+                yield
         except sqlite3.OperationalError as error:
             raise RunFailed(
                 f"the temporary index of {self.run_dir} cannot be written ({error}); set TMPDIR to a directory with"
                 " free space of three times the size of the stored responses"
             ) from None
 
-    def _update_file(self, split: str, iteration: int, path: Path) -> None:
+    def _read_file(self, split: str, iteration: int, path: Path) -> int:
+        """Add a file to the index, and return the bytes read."""
         name = path.relative_to(self.run_dir)
-        known = self.files[split].get(iteration)
+        version = _version(path)
         try:
-            status = path.stat()
-            version = (name, status.st_ino, status.st_mtime_ns, status.st_size)
-            if known is not None and known.version == version:
-                return
+            num_bytes = path.stat().st_size
             responses, corrupt_lines = read_responses(path)
         except OSError as error:
-            self._forget(split, iteration)
             self.files[split][iteration] = IndexedFile(problem=f"{name} cannot be read ({error.strerror})")
-            return
-        self._forget(split, iteration)
+            return 0
         file = IndexedFile(version, range(self._next_id, self._next_id + len(responses)))
         if corrupt_lines:
             file.problem = f"{name}: corrupt lines skipped: {len(corrupt_lines)}, first line {corrupt_lines[0]}"
-        with self._db:
+        with self._writing():
             self._insert(split, iteration, file, responses)
         self._next_id = file.ids.stop
         self.files[split][iteration] = file
+        return num_bytes
 
     def _insert(self, split: str, iteration: int, file: IndexedFile, responses: Sequence[StoredResponse]) -> None:
         groups: dict[tuple[int, str], list[int]] = {}
@@ -173,16 +206,16 @@ class Index:
             self._db.execute("INSERT INTO contents VALUES (?, ?)", (id, json.dumps(content)))
 
     def _forget(self, split: str, iteration: int) -> None:
-        if (file := self.files[split].get(iteration)) is not None:
-            with self._db:
-                for table in TABLES:
-                    self._db.execute(f"DELETE FROM {table} WHERE id >= ? AND id < ?", (file.ids.start, file.ids.stop))
-            del self.files[split][iteration]
+        ids = self.files[split][iteration].ids
+        with self._writing():
+            for table in TABLES:
+                self._db.execute(f"DELETE FROM {table} WHERE id >= ? AND id < ?", (ids.start, ids.stop))
+        del self.files[split][iteration]
 
     def select(self, view: View) -> Selection:
         """The groups of a view; of its last page if it names a later one. Raises ConfigError for an invalid view."""
         view.check()
-        if view.source and view.source not in (sources := self.sources(view.split)):
+        if view.source and not self.pending and view.source not in (sources := self.sources(view.split)):
             known = ", ".join(sources) or "none"
             raise ConfigError(Problem("source", f"got {view.source!r}; sources of the {view.split} responses: {known}"))
         self._match(view)
@@ -231,6 +264,14 @@ class Index:
         ).fetchall()
         responses = [(response_of(json.loads(content)), bool(is_match)) for _, content, is_match in rows]
         return Group(iteration, rows[0][0], responses)
+
+
+def _version(path: Path) -> tuple[object, ...] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return path, status.st_ino, status.st_mtime_ns, status.st_size
 
 
 def _prompt_key(response: StoredResponse, prompt: Sequence[Part]) -> str:

@@ -78,6 +78,8 @@ class Pages:
             counts={split: index.num_responses(split) for split in index.files},
             sources={"": "all sources"} | {name: name for name in index.sources(shown)},
             endings={"": "any"} | {name: name for name in index.endings(shown)},
+            num_pending=len(index.pending),
+            num_read=sum(map(len, index.files.values())),
             view=view,
             errors=errors,
             problems=problems,

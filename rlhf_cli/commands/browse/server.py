@@ -45,6 +45,11 @@ class Server(ThreadingTCPServer):
     def url(self) -> str:
         return f"http://{LOOPBACK}:{self.server_address[1]}/{self.key}/"
 
+    def service_actions(self) -> None:
+        """Continue the index between requests."""
+        with self.lock:
+            self.pages.index.read_step()
+
 
 class Handler(BaseHTTPRequestHandler):
     server: Server

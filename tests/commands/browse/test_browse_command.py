@@ -13,7 +13,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from rlhf_cli import cli
-from rlhf_cli.commands.browse import command
+from rlhf_cli.commands.browse import command, index
+from rlhf_cli.commands.browse.page import Pages
+from rlhf_cli.commands.browse.server import Server
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.training.run.commands import next_commands
 from tests.support import ROOT
@@ -75,6 +77,21 @@ def test_values_of_the_wrong_type_do_not_break_the_page(tmp_path):
     with browsed(tmp_path) as server:
         status, text, _ = get(server.url)
     assert (status, text.count("<article")) == (200, 3)
+
+
+def test_a_large_run_shows_its_newest_responses_as_incomplete(tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "STEP_BYTES", 1)
+    write_iteration(tmp_path, 1, [row("early") | {"reward/judge": 1}])
+    write_iteration(tmp_path, 2, [row("the latest")])
+    with closing(index.Index(tmp_path)) as opened, Server(Pages(opened), "key", 0) as server:
+        _, text = server.pages.render("")
+        assert all(part in text for part in ("the latest", "1 of 2 files", "1 response so far"))
+        for query in ("text=early&source=judge", "split=held-out"):
+            assert "No response matches so far" in server.pages.render(query)[1]
+        server.service_actions()
+        _, text = server.pages.render("text=early&source=judge")
+    assert "<b>1</b> of 2 responses" in text
+    assert not any(part in text for part in ("Incomplete", "so far"))
 
 
 def test_a_run_keeps_its_key(tmp_path, monkeypatch):
