@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
 import numpy as np
+import safetensors.numpy
 
 from rlhf_cli.common.files import whole_rows
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import AgentRecord, Episode, Response, Sample, ToolUse
 from rlhf_cli.rollout.jobs import Progress
-from rlhf_cli.rollout.request import Sampled
+from rlhf_cli.rollout.request import NOTHING, Sampled
 
 Row = dict[str, Any]
 
@@ -94,54 +95,69 @@ def sample_of(prompt: Prompt, row: Row) -> Sample:
     )
 
 
-def flight_row(found: Sample | Progress) -> Row:
-    """A finished or unfinished response in a checkpoint, with its log-probabilities and versions."""
+def flight_row(found: Sample | Progress, pieces: list[Sampled]) -> Row:
+    """A finished or unfinished response in a checkpoint. Its tokens are appended to `pieces`, which the row indexes."""
+
+    def add(token_ids: np.ndarray, logprobs: np.ndarray | None, versions: np.ndarray | None) -> int:
+        assert logprobs is not None
+        assert versions is not None
+        pieces.append(Sampled(token_ids, logprobs, versions))
+        return len(pieces) - 1
+
     if isinstance(found, Sample):
-        return {
-            "finished": response_row(found),
-            "sampled": _sampled_row(found.sampled_ids, found.logprobs, found.versions),
-        }
+        finished = response_row(found)
+        del finished["token_ids"]
+        return {"finished": finished, "sampled": add(found.sampled_ids, found.logprobs, found.versions)}
     turns = [
         {
-            "sampled": _sampled_row(turn.token_ids, turn.logprobs, turn.versions),
+            "sampled": add(turn.token_ids, turn.logprobs, turn.versions),
             "text": turn.text,
             "num_text_tokens": turn.num_text_tokens,
             "ending": turn.ending,
         }
         for turn in found.turns
     ]
-    return {"sampled": _sampled_row(*found.begun), "turns": turns, "contexts": found.contexts}
+    return {"sampled": add(*found.begun), "turns": turns, "contexts": found.contexts}
 
 
-def from_flight_row(prompt: Prompt, row: Row) -> Sample | Progress:
+def from_flight_row(prompt: Prompt, row: Row, pieces: Sequence[Sampled]) -> Sample | Progress:
     """The inverse of `flight_row`."""
-    sampled = _sampled(row)
+    sampled = _sampled(row, pieces)
     if "finished" in row:
-        return replace(sample_of(prompt, row["finished"]), logprobs=sampled.logprobs, versions=sampled.versions)
+        sample = sample_of(prompt, row["finished"] | {"token_ids": sampled.token_ids})
+        return replace(sample, logprobs=sampled.logprobs, versions=sampled.versions)
     turns = [
         Response(
             text=turn["text"],
             num_text_tokens=turn["num_text_tokens"],
             ending=turn["ending"],
-            **_sampled(turn)._asdict(),
+            **_sampled(turn, pieces)._asdict(),
         )
         for turn in row["turns"]
     ]
     return Progress(sampled, tuple(turns), tuple(row["contexts"]))
 
 
-def _sampled_row(token_ids: np.ndarray, logprobs: np.ndarray | None, versions: np.ndarray | None) -> Row:
-    assert logprobs is not None
-    assert versions is not None
-    return {"token_ids": token_ids.tolist(), "logprobs": logprobs.tolist(), "versions": versions.tolist()}
+def write_pieces(path: Path, pieces: Sequence[Sampled]) -> None:
+    """Write a safetensors file with each field of the pieces joined, and the places where they end."""
+    joined = Sampled(*map(np.concatenate, zip(NOTHING, *pieces, strict=True)))
+    ends = np.cumsum([len(piece.token_ids) for piece in pieces], dtype=np.int64)
+    assert len({*map(len, joined)}) == 1, "each token has a log-probability and a version"
+    path.write_bytes(safetensors.numpy.save(joined._asdict() | {"ends": ends}))
 
 
-def _sampled(row: Row) -> Sampled:
+def read_pieces(path: Path) -> list[Sampled]:
+    stored = safetensors.numpy.load(path.read_bytes())
+    return list(map(Sampled, *(np.split(stored[name], stored["ends"])[:-1] for name in Sampled._fields)))
+
+
+def _sampled(row: Row, pieces: Sequence[Sampled]) -> Sampled:
     stored = row["sampled"]
+    piece = pieces[stored] if isinstance(stored, int) else Sampled(**stored)  # format 1 has lists in the row
     return Sampled(
-        np.array(stored["token_ids"], np.int32),
-        np.array(stored["logprobs"], np.float32),
-        np.array(stored["versions"], np.int32),
+        np.array(piece.token_ids, np.int32),
+        np.array(piece.logprobs, np.float32),
+        np.array(piece.versions, np.int32),
     )
 
 

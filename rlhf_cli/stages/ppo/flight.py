@@ -19,12 +19,14 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, Progress, request_for
+from rlhf_cli.rollout.request import Sampled
 from rlhf_cli.training.rl.generation import SampleGenerator, deal_requests, response_limits
 
 IN_FLIGHT = "in_flight"  # its directory in a checkpoint
 FILE = "responses.json"
-FORMAT = 1
-BYTES_PER_TOKEN = 48  # in that file: the ID, the log-probability, the version and the text
+TOKENS_FILE = "tokens.safetensors"
+FORMAT = 2
+BYTES_PER_TOKEN = 24  # in these files: the ID, the log-probability, the version and the text
 
 
 class ResponseId(NamedTuple):
@@ -154,20 +156,23 @@ class Flight:
 
     def _write(self, directory: Path) -> None:
         if self.ranks.is_main:
+            pieces: list[Sampled] = []
             rows = [
-                response_id._asdict() | storage.flight_row(response)
+                response_id._asdict() | storage.flight_row(response, pieces)
                 for response_id, response in sorted(self._committed.items())
             ]
             (directory / FILE).write_text(json.dumps({"format": FORMAT, "responses": rows}), encoding="utf-8")
+            storage.write_pieces(directory / TOKENS_FILE, pieces)
 
     def _read(self, directory: Path) -> None:
         stored = json.loads((directory / FILE).read_text(encoding="utf-8"))
-        if stored["format"] != FORMAT:
+        if stored["format"] > FORMAT:
             raise CheckpointError(
                 f"{directory / FILE} has format {stored['format']}, and this version of rlhf reads format {FORMAT};"
                 " finish the run with the version that started it"
             )
+        pieces = storage.read_pieces(directory / TOKENS_FILE) if stored["format"] > 1 else []
         for row in stored["responses"]:
             response_id = ResponseId(row["number"], row["attempt"])
-            self.responses[response_id] = storage.from_flight_row(self._prompt(response_id), row)
+            self.responses[response_id] = storage.from_flight_row(self._prompt(response_id), row, pieces)
         self.commit()
