@@ -12,18 +12,18 @@ from torch import Tensor
 
 def masked_sum(values: Tensor, keep_mask: Tensor, dim: int | None = None) -> Tensor:
     """Σ of the kept values: a scalar, or without axis `dim`."""
-    kept = values.masked_fill(~keep_mask, 0.0)
+    kept = values.where(keep_mask, 0.0)
     return kept.sum() if dim is None else kept.sum(dim)
 
 
 def masked_mean(values: Tensor, keep_mask: Tensor) -> Tensor:
     """Mean of the kept values, a scalar; 0 where nothing is kept."""
-    return masked_sum(values, keep_mask) / keep_mask.sum().clamp(min=1)
+    return masked_sum(values, keep_mask) / keep_mask.count_nonzero().clamp(min=1)
 
 
 def masked_variance(values: Tensor, keep_mask: Tensor) -> float:
-    """Biased variance of the kept values; 0 where nothing is kept."""
-    kept = values[keep_mask].double()
+    """Biased variance of the kept values, on the CPU; 0 where nothing is kept."""
+    kept = torch.from_numpy(values.numpy()[keep_mask.numpy()]).double()  # torch would list the indices first
     return float((kept - kept.mean()).square().mean()) if len(kept) else 0.0
 
 
@@ -35,7 +35,8 @@ def whiten(values: Tensor, keep_mask: Tensor, shift_mean: bool = True) -> Tensor
     # In fp64, and from the deviations: E[x²] − E[x]² loses digits when |mean| >> std.
     wide = values.double()
     mean = masked_mean(wide, keep_mask)
-    whitened = (wide - mean) * torch.rsqrt(masked_mean((wide - mean).square(), keep_mask) + 1e-8)
+    whitened = wide - mean
+    whitened *= torch.rsqrt(masked_mean(whitened.square(), keep_mask) + 1e-8)
     if not shift_mean:
         whitened = whitened + mean
-    return whitened.masked_fill(~keep_mask, 0.0).to(values.dtype)
+    return whitened.to(values.dtype).where(keep_mask, 0.0)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -96,27 +97,30 @@ class AdvantageEstimator:
         """
         ppo = self.ppo
         assert (values is not None) == ppo.has_critic
-        is_scored = ~(rewards.isnan() & keep_mask).any(1)
+        rewards = rewards.where(keep_mask, 0.0)
+        is_scored = ~rewards.amax(1).isnan()
         scored_mask = keep_mask & is_scored[:, None]
-        rewards = scaled_rewards(rewards, scored_mask, ppo).masked_fill(~scored_mask, 0.0)
+        rewards[~is_scored] = 0.0
+        rewards = scaled_rewards(rewards, scored_mask, ppo)
         returns = None
         if values is not None:
-            values = values.masked_fill(~keep_mask, 0.0)
+            values = values.where(keep_mask, 0.0)
             _, returns = compute_gae(rewards, values, keep_mask, ppo.gamma, ppo.lam)
-        rows = is_scored
+        rows = slice(None) if is_scored.all() else is_scored  # a slice copies nothing
         if not self.function.is_builtin:  # it may rely on whole groups, so an unscored response gets its group's mean
-            rows = torch.ones_like(is_scored)
-            totals = rewards.double().sum(1)
+            rows = slice(None)
+            totals = _totals(rewards)
             means = _group_sums(totals, groups)[0] / _group_sums(is_scored.double(), groups)[0]
             means = means.nan_to_num(float(masked_mean(totals, is_scored)))
-            rewards[~is_scored, keep_mask.sum(1)[~is_scored] - 1] = means[~is_scored].to(rewards.dtype)
+            rewards[~is_scored, keep_mask[~is_scored].sum(1) - 1] = means[~is_scored].to(rewards.dtype)
         advantages = torch.zeros_like(rewards)
         if is_scored.any():
             kept = rewards[rows]
             kept_values = None if values is None else values[rows]
-            inputs = AdvantageInputs(kept.double().sum(1), kept, keep_mask[rows], groups[rows], kept_values)
+            inputs = AdvantageInputs(_totals(kept), kept, keep_mask[rows], groups[rows], kept_values)
             advantages[rows] = self._estimate(inputs)
-        return whiten(advantages, scored_mask) if ppo.whitens else advantages.masked_fill(~scored_mask, 0.0), returns
+        advantages[~is_scored] = 0.0
+        return whiten(advantages, scored_mask) if ppo.whitens else advantages, returns
 
     def _estimate(self, batch: AdvantageInputs) -> Tensor:
         """Call the function. Returns (R, T), with 0 on padding; raises ObjectiveFailed for an unusable result."""
@@ -129,8 +133,7 @@ class AdvantageEstimator:
             )
         per_token = result.detach().to(batch.token_rewards).reshape(len(result), -1)
         advantages = torch.where(batch.mask, per_token, 0.0)
-        is_broken = ~advantages.isfinite().all(1)
-        if is_broken.any() and not self.function.is_builtin:
+        if not self.function.is_builtin and (is_broken := ~advantages.isfinite().all(1)).any():
             group = batch.groups[is_broken][0]
             raise self.function.failed(
                 "returned an advantage that is not finite for a group with the rewards"
@@ -147,6 +150,11 @@ def scaled_rewards(rewards: Tensor, keep_mask: Tensor, ppo: PpoMethodConfig) -> 
 def rewards_to_go(rewards: Tensor, keep_mask: Tensor, gamma: float) -> Tensor:
     """The discounted sum of the rewards from each token on, (R, T)."""
     return compute_gae(rewards, torch.zeros_like(rewards), keep_mask, gamma, lam=1.0)[0]
+
+
+def _totals(rewards: Tensor) -> Tensor:
+    """(R, T) -> (R,) sums in fp64, for which torch would first copy all rewards."""
+    return torch.from_numpy(rewards.numpy().sum(1, np.float64))
 
 
 def _group_sums(values: Tensor, groups: Tensor) -> tuple[Tensor, Tensor]:

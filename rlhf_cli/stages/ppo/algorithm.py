@@ -174,7 +174,7 @@ def train_on_rollout(
     loop.run.phase("updating")
     update_metrics, num_steps = updater.update(batch, state.iteration)
     loop.clock.lap("train")
-    measured = batch.measured_mask.any(1).nonzero()[:, 0].tolist()  # the first step has added its responses
+    measured = batch.measured_rows  # the first step has added its responses
     gap = check.result(batch.logprobs[measured], measured) if has_own_logprobs else check.result()
 
     # The state of the next iteration

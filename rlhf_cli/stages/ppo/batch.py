@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -26,7 +26,7 @@ class RolloutBatch:
         values: The critic's value before each token, (R, T); None without a critic.
         scores: Of whole responses, NaN if unscored; (R,).
         groups: Equal for the responses to one prompt, (R,).
-        advantages: (R, T).
+        advantages: (R, T), with 0 on padding.
         returns: The critic's targets, (R, T); None without a critic.
         ignored: True for scored responses that are not trained on, (R,); None if there are none.
         kl_coef: The coefficient of a KL penalty in the loss.
@@ -59,34 +59,37 @@ class RolloutBatch:
 
     def kl_sample(self) -> tuple[Tensor, Tensor, Tensor]:
         """logprobs, ref_logprobs and keep_mask of the responses that the reference has scored."""
-        rows = self._kl_rows
+        rows = self.kl_rows
         assert self.has_logprobs is None or self.has_logprobs[rows].all()
         return self.logprobs[rows], self.ref_logprobs[rows], self.keep_mask[rows]
 
     def sampled_kl(self, kind: str) -> Tensor:
         """Each token's estimate of the KL from the reference, for the responses of `kl_sample`."""
         logprobs, ref_logprobs, _ = self.kl_sample()
-        return kl_estimate(logprobs, ref_logprobs, kind) * self.staleness_weights[self._kl_rows]
+        return self.reweighted(kl_estimate(logprobs, ref_logprobs, kind), self.kl_rows)
 
     @property
-    def _kl_rows(self) -> Tensor | slice:
-        return slice(None) if self.has_reference is None else self.has_reference
+    def kl_rows(self) -> Tensor | slice:
+        return slice(None) if self.has_reference is None or self.has_reference.all() else self.has_reference
 
-    @property
-    def staleness_weights(self) -> Tensor:
-        """(R, T) importance weights that turn a mean over tokens from older weights into one under the policy.
+    def reweighted(self, values: Tensor, rows: Tensor | slice) -> Tensor:
+        """Apply the importance weights that turn a mean over tokens from older weights into one under the policy.
 
         They are not truncated, which would bias a KL estimate toward negative values.
+
+        Args:
+            values: Per token of the responses `rows`, which must have `logprobs`.
         """
         if self.lags is None or self.engine_logprobs is None:
-            return torch.ones_like(self.logprobs)
-        is_stale = self.measured_mask & (self.lags > 0)
-        return (self.logprobs - self.engine_logprobs).where(is_stale, 0.0).exp()
+            return values
+        log_weights = self.logprobs[rows] - self.engine_logprobs[rows]
+        return log_weights.masked_fill_(self.lags[rows] == 0, 0.0).exp_().mul_(values)
 
     @property
-    def measured_mask(self) -> Tensor:
-        """(R, T) bool: tokens that have `logprobs`."""
-        return self.keep_mask if self.has_logprobs is None else self.keep_mask & self.has_logprobs[:, None]
+    def measured_rows(self) -> list[int]:
+        """The responses that have `logprobs`."""
+        rows = torch.arange(len(self.logprobs))
+        return (rows if self.has_logprobs is None else rows[self.has_logprobs]).tolist()
 
     @property
     def scored_mask(self) -> Tensor:
@@ -94,6 +97,14 @@ class RolloutBatch:
         return self.keep_mask & ~self.scores.isnan()[:, None]
 
     @property
-    def trained_mask(self) -> Tensor:
-        """(R, T) bool: tokens that are trained on."""
-        return self.scored_mask if self.ignored is None else self.scored_mask & ~self.ignored[:, None]
+    def is_trained(self) -> Tensor:
+        """(R,) bool: the responses whose sampled tokens are trained on."""
+        return ~self.scores.isnan() if self.ignored is None else ~self.scores.isnan() & ~self.ignored
+
+    def trained_rows(self, rows: np.ndarray) -> np.ndarray:
+        return rows[self.is_trained.numpy()[rows]]
+
+    def lengths(self, rows: Iterable[int]) -> Tensor:
+        """The number of sampled tokens of each of the responses `rows`."""
+        keep_mask = self.keep_mask.numpy()
+        return torch.tensor([np.count_nonzero(keep_mask[row]) for row in rows], dtype=torch.int64)

@@ -32,9 +32,9 @@ def calibrate_critic(
     Args:
         reward_unit: The standard deviation by which the rewards were normalized.
     """
-    keep_mask = batch.scored_mask
-    if batch.values is None or not keep_mask.any():
+    if batch.values is None or batch.scores.isnan().all():
         return {}
+    keep_mask = batch.scored_mask
     returns = rewards_to_go(scaled_rewards(rewards, keep_mask, ppo), keep_mask, ppo.gamma)
     if state.iteration == 0:
         conversion = state.critic_unit / reward_unit if state.critic_unit else 1.0

@@ -43,8 +43,8 @@ def measure_rollout(
         kl_in_reward: The advantages depend on the log-probabilities of all responses.
         version: With ppo.lag, the number of iterations that the policy has been trained for.
     """
-    lengths = torch.tensor([sample.num_sampled for sample in samples])
-    keep_mask = torch.arange(int(lengths.max())) < lengths[:, None]
+    lengths = np.array([sample.num_sampled for sample in samples])
+    keep_mask = torch.from_numpy(np.arange(lengths.max()) < lengths[:, None])
     batch = RolloutBatch(
         samples=samples,
         keep_mask=keep_mask,
@@ -69,7 +69,7 @@ def measure_rollout(
     if samples[0].logprobs is not None and needs_ratios:
         batch.engine_logprobs = _per_token([sample.logprobs for sample in samples], keep_mask)
     if version is not None:
-        batch.lags = version - _per_token([sample.versions for sample in samples], keep_mask)
+        batch.lags = _per_token([sample.versions for sample in samples], keep_mask).neg_().add_(version)
     return batch
 
 
@@ -85,8 +85,10 @@ def reuses_logprobs(models: Models) -> bool:
 
 def _per_token(values: Sequence[Any], keep_mask: Tensor) -> Tensor:
     """One array per response -> (R, T)."""
-    joined = torch.from_numpy(np.concatenate(values))
-    return joined.new_zeros(keep_mask.shape).masked_scatter_(keep_mask, joined)
+    padded = np.zeros(keep_mask.shape, values[0].dtype)
+    for row, is_kept, own in zip(padded, keep_mask.numpy(), values, strict=True):
+        row[is_kept] = own
+    return torch.from_numpy(padded)
 
 
 def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Updater, iteration: int) -> None:
@@ -140,10 +142,7 @@ def planned_work(batch: RolloutBatch, updater: Updater, iteration: int, passes: 
     def tokens(rows: Iterable[int]) -> int:
         return count_tokens(batch.samples, rows, passes.batching.share_prompts)
 
-    def marked(mask: Tensor | None) -> Iterable[int]:
-        return range(num_responses) if mask is None else mask.nonzero()[:, 0].tolist()
-
     steps = mini_batches(updater.config, iteration, num_responses)
     trained = sum(tokens(updater.policy_rows(batch, rows)) for rows in steps)
-    read = 0 if reuses_logprobs(passes.models) else tokens(marked(batch.has_logprobs))
-    return Work(read, tokens(marked(batch.has_reference)), trained)
+    read = 0 if reuses_logprobs(passes.models) else tokens(batch.measured_rows)
+    return Work(read, tokens(torch.arange(num_responses)[batch.kl_rows].tolist()), trained)

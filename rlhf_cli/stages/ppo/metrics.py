@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from rlhf_cli.common.stats.means import Mean, mean_of
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.masks import masked_sum
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reporting.tables import kl_cell
@@ -66,15 +67,15 @@ def objective_metrics(batch: RolloutBatch, scores: Scores, kl_coef: float, rewar
     have log-probabilities.
 
     Args:
-        rewards: Per token, with any KL penalty; (R, T).
+        rewards: Per token, with any KL penalty and with 0 on padding; (R, T).
     """
     _, reference, keep = batch.kl_sample()
     kl = {kind: masked_sum(batch.sampled_kl(kind), keep, dim=-1).double() for kind in ("k1", "k2", "k3")}
-    entropy = -masked_sum(batch.logprobs * batch.staleness_weights, batch.keep_mask, dim=-1).double()
-    if batch.has_logprobs is not None and not batch.has_logprobs.all():
-        entropy = entropy[batch.has_reference]  # the responses that were skipped are not a random choice
+    # The responses that lack log-probabilities are not a random choice.
+    rows = slice(None) if batch.has_logprobs is None or batch.has_logprobs.all() else batch.kl_rows
+    entropy = -masked_sum(batch.reweighted(batch.logprobs[rows], rows), batch.keep_mask[rows], dim=-1).double()
     is_scored = ~batch.scores.isnan()
-    total = masked_sum(rewards, batch.keep_mask, dim=-1).double()[is_scored]
+    total = rewards.sum(-1).double()[is_scored]
     known = batch.scores.double()[is_scored]
     metrics = {
         **mean_of(kl["k1"].tolist()).metrics("objective/kl"),
@@ -115,12 +116,15 @@ def lag_metrics(batch: RolloutBatch, cap: float | None) -> dict[str, float]:
         return {"rollout/lag": 0.0}
     assert batch.engine_logprobs is not None
     assert cap is not None
-    known = batch.measured_mask
-    is_capped = batch.logprobs - batch.engine_logprobs > math.log(cap)
+    keep_mask = batch.keep_mask.numpy()
+    lags = batch.lags.numpy()[keep_mask]
+    policy = batch.logprobs.numpy()
+    engine = batch.engine_logprobs.numpy()
+    is_capped = [(policy[row] - engine[row])[keep_mask[row]] > math.log(cap) for row in batch.measured_rows]
     return {
-        "rollout/lag": batch.lags[batch.keep_mask].double().mean().item(),
-        "rollout/max_lag": float(batch.lags[batch.keep_mask].max()),
-        "rollout/capped_weights": is_capped[known].double().mean().item(),
+        "rollout/lag": float(lags.mean()),
+        "rollout/max_lag": float(lags.max()),
+        "rollout/capped_weights": float(np.concatenate(is_capped).mean()),
     }
 
 
@@ -136,13 +140,13 @@ def progress_line(line: dict[str, float], has_reward: bool) -> dict[str, str]:
 
 def response_columns(batch: RolloutBatch) -> dict[str, list[Any]]:
     """The columns that PPO and GRPO add to rollouts/. A response's advantage is the mean over its tokens."""
-    advantages = masked_sum(batch.advantages, batch.keep_mask, dim=-1) / batch.keep_mask.sum(-1)
-    per_token = kl_estimate(batch.logprobs, batch.ref_logprobs, "k1") * batch.staleness_weights
-    kl = masked_sum(per_token, batch.keep_mask, dim=-1)
+    advantages = batch.advantages.sum(-1) / batch.lengths(range(len(batch.scores)))
+    kl = torch.full_like(advantages, math.nan)
+    kl[batch.kl_rows] = masked_sum(batch.sampled_kl("k1"), batch.keep_mask[batch.kl_rows], dim=-1)
     return {
         "score": nan_to_none(batch.scores),
         "advantage": nan_to_none(advantages),
-        "trained": batch.trained_mask.any(-1).tolist(),
-        "kl": nan_to_none(kl if batch.has_reference is None else kl.where(batch.has_reference, math.nan)),
+        "trained": batch.is_trained.tolist(),
+        "kl": nan_to_none(kl),
         **({} if batch.lags is None else {"lag": batch.lags[:, 0].tolist()}),
     }

@@ -23,12 +23,13 @@ def token_rewards(
         keep_mask: True for sampled tokens, (R, T).
 
     Returns:
-        (R, T), at least fp32, with 0 on padding.
+        (R, T), with 0 on padding.
     """
     assert scores.shape == keep_mask.shape[:1], (scores.shape, keep_mask.shape)
-    assert keep_mask.any(1).all(), "a response without tokens has no place for its score"
-    rewards = -kl_coef * kl_estimate(logprobs, ref_logprobs, kl_estimator)
-    # Without a penalty, 0 x the estimate would be NaN where k3 has overflowed.
-    rewards = torch.zeros_like(rewards) if kl_coef == 0 else rewards.masked_fill(~keep_mask, 0.0)
-    last = keep_mask.shape[1] - 1 - keep_mask.flip(1).to(torch.uint8).argmax(1)
-    return rewards.scatter_add(1, last[:, None], scores[:, None].to(rewards.dtype))
+    assert keep_mask.numpy().any(1).all(), "a response without tokens has no place for its score"
+    if kl_coef:
+        rewards = (-kl_coef * kl_estimate(logprobs, ref_logprobs, kl_estimator)).where(keep_mask, 0.0)
+    else:  # 0 x the estimate would be NaN where k3 has overflowed
+        rewards = torch.zeros_like(logprobs)
+    last = torch.from_numpy(keep_mask.shape[1] - 1 - keep_mask.numpy()[:, ::-1].argmax(1))
+    return rewards.scatter_add_(1, last[:, None], scores[:, None].to(rewards.dtype))

@@ -86,11 +86,14 @@ class Updater:
         target_kl = self.config.ppo.target_kl
         num_planned = self.config.iterations.num_steps
         first_step = iteration * num_planned
+        return_scale = 1.0
+        if batch.values is not None and batch.returns is not None:
+            return_scale = value_unit(batch.values, batch.returns, batch.scored_mask)
         steps: list[StepResult] = []
         for rows in mini_batches(self.config, iteration, len(batch.samples)):
             if steps and batch.has_logprobs is not None:
                 assert batch.has_logprobs[self.policy_rows(batch, rows)].all(), "the old policy is gone"
-            steps.append(self._step(batch, rows, first_step + len(steps)))
+            steps.append(self._step(batch, rows, first_step + len(steps), return_scale))
             if self.after_step is not None:
                 self.after_step()
             if target_kl is not None and steps[-1].means["policy/approxkl_avg"] > target_kl:
@@ -100,26 +103,27 @@ class Updater:
 
     def policy_rows(self, batch: RolloutBatch, rows: np.ndarray) -> np.ndarray:
         """The responses of the mini-batch `rows` (B,) that can contribute to the policy's gradient."""
-        trained_mask = batch.trained_mask[rows]
+        rows = batch.trained_rows(rows)
         has_other_terms = batch.kl_coef or router.has_router_loss(self.policy.module)
-        contributes = trained_mask
-        if self.policy_loss.traits.scales_with_advantages and not has_other_terms:
-            contributes = trained_mask & (batch.advantages[rows] != 0)
-        if contributes.any():
-            return rows[contributes.any(1).numpy()]
-        return rows[trained_mask.any(1).numpy()][:1]  # one, so that the step has an entropy and a ratio to report
+        if has_other_terms or not self.policy_loss.traits.scales_with_advantages:
+            return rows
+        advantages = batch.advantages.numpy()
+        keep_mask = batch.keep_mask.numpy()
+        contributes = [advantages[row][keep_mask[row]].any() for row in rows]
+        return rows[contributes] if any(contributes) else rows[:1]  # one, to have an entropy and a ratio to report
 
-    def _step(self, batch: RolloutBatch, rows: np.ndarray, step: int) -> StepResult:
+    def _step(self, batch: RolloutBatch, rows: np.ndarray, step: int, return_scale: float) -> StepResult:
         """Update the policy and the critic on the mini-batch `rows` (B,). `step` counts from the run's start."""
         rates = learning_rates(self.config, step)
-        num_tokens = max(1, int(batch.trained_mask[rows].sum()))
+        rows = batch.trained_rows(rows)
+        num_tokens = max(1, int(batch.lengths(rows).sum()))
         metrics = self._backward_policy(batch, rows, num_tokens)
         if self.ptx is not None:
             metrics[PTX] = self.ptx.backward(self.policy, step, self.config.train.micro_batch_size, self.pad_id)
         grad_norms = {"grad_norm": self.policy.step(rates["lr"])}
         skipped = self.policy.skipped
         if self.critic is not None:
-            metrics |= self._backward_critic(self.critic, batch, rows, num_tokens)
+            metrics |= self._backward_critic(self.critic, batch, rows, num_tokens, return_scale)
             grad_norms["critic_grad_norm"] = self.critic.step(rates["critic_lr"])
             skipped = skipped or self.critic.skipped
 
@@ -131,7 +135,7 @@ class Updater:
         return StepResult(means, num_tokens, finite_norms, skipped)
 
     def _backward_policy(self, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Metrics:
-        """Accumulate the policy's gradient over a mini-batch that has `num_tokens` trained tokens.
+        """Accumulate the policy's gradient over a mini-batch's trained responses, which have `num_tokens` tokens.
 
         In an iteration's first step, the policy is still the old policy. If `batch` lacks the old log-probabilities,
         it gets those of this forward pass.
@@ -140,9 +144,10 @@ class Updater:
         generation = self.config.generation
         policy_rows = self.policy_rows(batch, rows)
         lacks_old_logprobs = batch.has_logprobs is not None and not batch.has_logprobs[policy_rows].all()
-        weights = torch.zeros(batch.keep_mask.shape)
-        weights[rows] = loss_weights(batch.trained_mask[rows], ppo.loss_average, generation.max_new_tokens).float()
-        num_computed = max(1, int(batch.trained_mask[policy_rows].sum()))
+        weights = torch.zeros(len(batch.samples))
+        weights[rows] = loss_weights(batch.lengths(rows), ppo.loss_average, generation.max_new_tokens).float()
+        weights = weights[:, None].expand_as(batch.keep_mask)
+        num_computed = max(1, int(batch.lengths(policy_rows).sum()))
         num_sequences = count_sequences(batch.samples, policy_rows)
         is_builtin = self.policy_loss.function.is_builtin
 
@@ -219,14 +224,15 @@ class Updater:
             "policy/entropy_avg": inputs.entropy.detach(),
         }
 
-    def _backward_critic(self, critic: Engine, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Metrics:
-        """Accumulate the gradient of ppo.value_coef x the value loss over a mini-batch."""
+    def _backward_critic(
+        self, critic: Engine, batch: RolloutBatch, rows: np.ndarray, num_tokens: int, return_scale: float
+    ) -> Metrics:
+        """Accumulate the gradient of ppo.value_coef x the value loss, whose `value_unit` is `return_scale`."""
         ppo = self.config.ppo
         assert batch.values is not None
         assert batch.returns is not None
-        return_scale = value_unit(batch.values, batch.returns, batch.scored_mask)
         metrics: Metrics = {}
-        for micro_batch in self._micro_batches(batch, rows[batch.trained_mask[rows].any(1).numpy()]):
+        for micro_batch in self._micro_batches(batch, rows):
             values = token_values(critic.forward, micro_batch)
             losses, is_clipped = value_loss(
                 values, micro_batch.at(batch.values), micro_batch.at(batch.returns), ppo.value_clip_range * return_scale
@@ -239,7 +245,7 @@ class Updater:
 
     def _micro_batches(self, batch: RolloutBatch, rows: np.ndarray) -> list[ResponseBatch]:
         batching = self.batching or Batching(self.config.train.micro_batch_size)
-        return list(response_batches(batch.samples, rows, self.pad_id, batching, self.policy.ranks, batch.trained_mask))
+        return list(response_batches(batch.samples, rows, self.pad_id, batching, self.policy.ranks, batch.keep_mask))
 
     @property
     def _suspects(self) -> str:
@@ -264,15 +270,15 @@ def mini_batches(config: PpoConfig, iteration: int, num_rows: int) -> Iterator[n
         yield from np.split(order.ravel(), ppo.num_mini_batches)
 
 
-def loss_weights(trained_mask: Tensor, average: str, max_length: int) -> Tensor:
-    """Return a weight for each response, (B, 1), that turns the mean over tokens into another average.
+def loss_weights(lengths: Tensor, average: str, max_length: int) -> Tensor:
+    """Return a weight for each response, (B,), that turns the mean over tokens into another average.
 
     Args:
-        trained_mask: True for trained tokens, (B, T).
+        lengths: The tokens of the trained responses, (B,).
         average: ppo.loss_average. "tokens" is DAPO's (arXiv 2503.14476, eq. 8), "responses" GRPO's (arXiv 2402.03300,
             eq. 3), and "length" Dr. GRPO's (arXiv 2503.20783), which divides each response's sum by `max_length`.
     """
-    lengths = trained_mask.sum(1, keepdim=True).double()
+    lengths = lengths.double()
     if average == "tokens":
         return torch.ones_like(lengths)
     divisors = lengths.clamp(min=1) if average == "responses" else torch.full_like(lengths, max_length)

@@ -21,7 +21,7 @@ from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import explained_variance, initial_value_scale
-from rlhf_cli.stages.ppo.metrics import objective_metrics
+from rlhf_cli.stages.ppo.metrics import lag_metrics, objective_metrics, response_columns
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.training.rl.alarms import (
     DISTINCT_2,
@@ -261,6 +261,27 @@ def test_what_goes_off(settings: dict[str, float], newest: dict[str, float], exp
     assert all(f"ppo.alarms.{name}" in what for name, what in found.items()), "each names its option"
     rare = USUAL | {ENDED: 0.29}
     assert not alarms_for([rare, rare | {ENDED: 0.0}], ended_drop=0.5), "a fall that may be chance"
+
+
+def test_lag_metrics_and_columns_skip_padding_and_unmeasured_responses() -> None:
+    policy = torch.tensor([[0.6, 0.2, NAN], [1.0, 1.0, NAN], [0.1, 0.9, NAN]]).log()
+    scores = torch.tensor([1.0, NAN, 2.0])
+    batch = RolloutBatch([], mask_of([2, 2, 1]), policy, policy - 1, None, scores, torch.arange(3))
+    batch.engine_logprobs = torch.tensor([[0.2, 0.4, 0.1], [0.1, 0.1, 0.1], [0.2, 0.1, 0.1]]).log()
+    batch.lags = torch.tensor([[1, 0, 9], [2, 0, 9], [1, 9, 9]])
+    batch.has_logprobs = torch.tensor([True, False, True])
+    batch.has_reference = torch.tensor([True, False, False])
+    batch.ignored = torch.tensor([False, False, True])
+    batch.advantages = torch.tensor([[1.0, 2.0, 0.0], [0.0, 0.0, 0.0], [4.0, 0.0, 0.0]])
+    # The measured ratios are 3, ½ and ½. k1 is 1 everywhere, and a token without lag has the weight 1.
+    assert lag_metrics(batch, cap=2.0) == {"rollout/lag": 4 / 5, "rollout/max_lag": 2, "rollout/capped_weights": 1 / 3}
+    assert response_columns(batch) == {
+        "score": [1, None, 2],
+        "advantage": [1.5, 0, 4],
+        "trained": [True, False, False],
+        "kl": [pytest.approx(3 + 1), None, None],
+        "lag": [1, 2, 1],
+    }
 
 
 def test_what_ppo_alone_looks_at() -> None:
