@@ -308,3 +308,15 @@ def test_programs_that_differ_make_the_comparison_void() -> None:
     assert disagreements({"ours": first(1.06), "trl": first(0.5)}, 64) == []
     (doubt,) = disagreements({"ours": first(1.07), "trl": first(0.5)}, 64)
     assert doubt.endswith("standard errors of 0.1414")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("part", "num_rows"), [("raft", 1), ("ppo", 1), ("grpo", 2), ("parsing", 1)])
+@pytest.mark.exhaustive_cases("raft*", "grpo*", "parsing*")
+def test_host_time(benchmark, tmp_path, part, num_rows):
+    write_chat_model(tmp_path / "model", chat_bpe())
+    (tmp_path / "text.txt").write_text("".join(f"I do like the number {i}.\n" for i in range(500)))
+    table = benchmark(
+        "host_time", "text.txt", "--tokenizer", "model", "--scale", "0.03", "--ranks", "8", "--only", part
+    )
+    assert [part in row["work"].lower() for row in table] == [True] * num_rows
