@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.ops.compiler import run_compiled
 from rlhf_cli.options.schema import SamplingConfig
 
 # Steele, Lea, Flood: Fast splittable pseudorandom number generators (2014): splitmix64.
@@ -25,6 +26,7 @@ GOLDEN_32 = 0x9E3779B9 - (1 << 32)
 UNIT = 2.0**-31 * (1 - 2.0**-24)
 # Elements of noise computed at a time on a CPU: three fp32 buffers of them stay in a core's cache.
 CPU_CHUNK = 1 << 16
+COMPILED = "samples_compiled"  # a model has this attribute once distributed/compiled/ has checked the kernels
 
 
 def row_keys(seed: int, samples: np.ndarray, positions: np.ndarray) -> np.ndarray:
@@ -55,22 +57,40 @@ def gumbel_noise(keys: Tensor, tokens: Tensor) -> Tensor:
     return unit.log1p_().neg_().log_().neg_()
 
 
-def draw_tokens(logits: Tensor, keys: Tensor, tokens: Tensor, sampling: SamplingConfig) -> Tensor:
+def draw_tokens(
+    logits: Tensor, keys: Tensor, tokens: Tensor, sampling: SamplingConfig, compiled: bool = False
+) -> Tensor:
     """One token for each row of logits (B, V) fp32, which are divided by the temperature in place -> (B,) int64.
 
     keys (B, 2) and tokens (V,) as for gumbel_noise. Of equal logits the lowest token wins at temperature 0.
+    compiled: one kernel reads the logits once, and stores no noise.
     """
     if sampling.temperature == 0:
         return logits.argmax(-1)
     if sampling.temperature != 1:
         logits.div_(sampling.temperature)
     logits = filter_logits(logits, sampling.top_k, sampling.top_p)
+    if compiled:
+        return run_compiled(_noisy_argmax, logits, keys, tokens)
     rows = len(logits) if logits.device.type != "cpu" else max(1, CPU_CHUNK // logits.shape[1])
-    picked = [
-        gumbel_noise(chunk_keys, tokens).add_(chunk).argmax(-1)
-        for chunk, chunk_keys in zip(logits.split(rows), keys.split(rows), strict=True)
-    ]
-    return torch.cat(picked)
+    chunks = zip(logits.split(rows), keys.split(rows), strict=True)
+    return torch.cat([_noisy_argmax(chunk, chunk_keys, tokens) for chunk, chunk_keys in chunks])
+
+
+def log_partition(logits: Tensor, temperature: float, compiled: bool = False) -> Tensor:
+    """The log of the softmax's denominator, (B,), for logits (B, V) fp32. Temperature 0 counts as 1."""
+    if temperature not in (0, 1):
+        logits = logits / temperature
+    return run_compiled(_logsumexp, logits) if compiled else _logsumexp(logits)
+
+
+def _noisy_argmax(logits: Tensor, keys: Tensor, tokens: Tensor) -> Tensor:
+    """`tokens` must stay an input: Inductor treats an `arange` as an index, whose products do not wrap at 32 bits."""
+    return gumbel_noise(keys, tokens).add_(logits).argmax(-1)
+
+
+def _logsumexp(logits: Tensor) -> Tensor:
+    return logits.logsumexp(-1)
 
 
 def filter_logits(logits: Tensor, top_k: int, top_p: float) -> Tensor:

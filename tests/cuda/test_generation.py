@@ -7,8 +7,10 @@ import pytest
 import torch
 
 from rlhf_cli.common import notices
+from rlhf_cli.distributed.compiled import probe
 from rlhf_cli.distributed.device import open_device
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.ops.sampling import COMPILED
 from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.rollout.builtin import decoder, kernels
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
@@ -69,6 +71,24 @@ def generate_with_faults():
             "warnings": [notice.name for notice in notices.handler.notices],
         }
     return found
+
+
+def generate_with_compiled_sampling():
+    model = noisy(tiny_model())
+    expected = ids(rollout_cases.run(model, requests(7)))
+    device = open_device()
+    with mock.patch.object(probe, "gather_objects", lambda value: [value]):
+        probe.compile_sampling(model.to(device), device)
+    return {
+        "is_compiled": hasattr(model, COMPILED),
+        "is_right": ids(rollout_cases.run(model, requests(7))) == expected,
+        "num_builds": torch._dynamo.utils.counters["stats"]["unique_graphs"],
+    }
+
+
+def test_sampling_between_graphs_needs_only_the_kernels_of_its_probe(node):
+    assert call(node, generate_with_compiled_sampling) == {"is_compiled": True, "is_right": True, "num_builds": 2}
+    assert {"graph", "compiled"} <= set(node.events.read_text().split())
 
 
 def test_responses_are_those_of_the_cpu_whether_or_not_graphs_work(node):

@@ -3,10 +3,11 @@
 from types import FunctionType, SimpleNamespace
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.ops import fused, fused_softmax
+from rlhf_cli.ops import fused, fused_softmax, sampling
 from rlhf_cli.ops.compiler import run_compiled
 from tests.support.null_runs import call
 
@@ -27,6 +28,7 @@ def cases():
     logits[:, 0] = -torch.inf
     targets = torch.tensor([[1], [70000], [VOCABULARY - 1]])
     weight = rows(HIDDEN)[0]
+    keys = torch.from_numpy(sampling.row_keys(0, np.arange(3), np.arange(3)))
     return {
         fused.norm_formula: (rows(HIDDEN), weight, 1e-6, False, True),
         fused._norm_gradients: (rows(HIDDEN), rows(HIDDEN), weight, 1e-6, False, True),
@@ -38,6 +40,8 @@ def cases():
         fused._rotation_gradient: (rows(32, 128), rows(1, 128), rows(1, 128)),
         fused_softmax._statistics: (logits, targets),
         fused_softmax._gradient: (logits, targets.int(), rows(5, dtype=torch.float32), torch.bfloat16),
+        sampling._noisy_argmax: (logits, keys, sampling.token_hashes(VOCABULARY, logits.device)),
+        sampling._logsumexp: (logits,),
     }
 
 
@@ -53,7 +57,7 @@ def on_gpu(argument, num_rows=None):
 def interpret(kernel, *args, **kwargs):
     """In place of the launch of one of Inductor's kernels. The interpreter has no libdevice, and truncates to bf16."""
     import triton.language as tl
-    from triton.runtime.interpreter import InterpretedFunction
+    from triton.runtime.interpreter import InterpretedFunction, TensorHandle
     from triton.runtime.jit import JITFunction
 
     from tests.support.null_cuda.values import on_cpu
@@ -64,9 +68,12 @@ def interpret(kernel, *args, **kwargs):
     def from_language(name):
         return lambda values: getattr(tl, name)(values)  # looked up late, since the interpreter replaces it
 
+    def log1p(values):
+        return tl.tensor(TensorHandle(np.log1p(values.handle.data), values.handle.dtype), values.type)
+
     names = kernel.fn.arg_names
     blocks = {name: size for name, size in kernel.launchers[0].config.kwargs.items() if name in names}
-    libdevice = SimpleNamespace(**{name: from_language(name) for name in ("exp", "log", "rsqrt")})
+    libdevice = SimpleNamespace(log1p=log1p, **{name: from_language(name) for name in ("exp", "log", "rsqrt")})
     source = kernel.fn.fn
     function = FunctionType(source.__code__, source.__globals__ | {"libdevice": libdevice})
     function.__annotations__ = source.__annotations__
@@ -110,5 +117,9 @@ def test_kernels_are_built_once_and_equal_their_formulas(node, architecture):
     builds, errors = call(node._replace(architecture=architecture), build_and_interpret)
     assert builds == {function.__name__: 1 for function in cases()}
     assert errors == pytest.approx(dict.fromkeys(builds, 0), abs=0.02), "bf16 rounds by up to 0.8%"
+    assert errors["_noisy_argmax"] == 0
     assemblies = [path.read_text() for path in set(node.folder.glob(ASSEMBLIES)) - earlier]
     assert sum(f".target sm_{architecture}" in text for text in assemblies) >= len(builds)
+    hashing = [text for text in assemblies if str(sampling.MIX_32[0]) in text]
+    assert hashing
+    assert not any("__assertfail" in text for text in hashing), "Triton can reject the overflow that the hash needs"

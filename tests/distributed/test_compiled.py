@@ -22,12 +22,12 @@ from rlhf_cli.models.lora import add_lora
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler, fused, onednn
 from rlhf_cli.options.schema import LoraConfig
-from tests.support import simulated_gpu
+from tests.support import rollout_cases, simulated_gpu
 from tests.support.dist_cases import make
 from tests.support.families import FAMILIES, family_model
 from tests.support.notices import record_notices
 from tests.support.ranks import fork_context
-from tests.support.tiny_models import SIZES, noisy
+from tests.support.tiny_models import SIZES, noisy, tiny_model
 
 ALONE = Ranks(0, 1, 0, torch.device("cpu"))
 ALL_PARTS = "norms, MLP activations, RoPE, softmax"
@@ -286,6 +286,28 @@ def test_a_wrong_kernel_fails_the_probe(wrong, factor):
     with compiling_with(miscompile):
         assert compile_alone(model).startswith("warning:")
         assert_close(loss_and_gradients(model), expected, tolerance=0)
+
+
+@pytest.mark.parametrize("wrong", [None, "_noisy_argmax", "_logsumexp"])
+def test_sampling_is_compiled_unless_a_single_row_is_wrong(wrong, monkeypatch, notice_handler):
+    def miscompile(function):
+        def call(*args):
+            result = function(*args)
+            result[0] -= int(function.__name__ == wrong)
+            return result
+
+        return call
+
+    model = noisy(tiny_model())
+    requests = rollout_cases.requests(6)
+    expected = rollout_cases.ids(rollout_cases.run(model, requests))
+    monkeypatch.setattr(probe, "gather_objects", lambda value: [value])
+    with compiling_with(miscompile):
+        probe.compile_sampling(model, ALONE.device)
+    with counting_kernels() as calls:
+        assert rollout_cases.ids(rollout_cases.run(model, requests)) == expected
+    assert bool(calls) == (wrong is None)
+    assert len(notice_handler.notices) == (wrong is not None)
 
 
 @pytest.mark.distributed

@@ -1,15 +1,18 @@
-"""The checks of the output head's fast paths (ops/logprobs.py), on a narrow head with the model's vocabulary."""
+"""The checks of the output head's fast paths and of sampling, on a narrow head with the model's vocabulary."""
 
 from __future__ import annotations
 
 import math
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from rlhf_cli.distributed.compiled.sites import Check, Input
 from rlhf_cli.ops.logprobs import PLAIN, HeadKernels, LogitTransform, chunk_rows, linear_cross_entropy, linear_logprobs
+from rlhf_cli.ops.sampling import draw_tokens, log_partition, row_keys, token_hashes
+from rlhf_cli.options.schema import SamplingConfig
 
 WIDTH = 16
 MAX_ROWS = {"cpu": 128, "cuda": 1024}  # of the first chunk, for which the kernels are tuned
@@ -48,3 +51,20 @@ def head_checks(kernels: HeadKernels, vocab_size: int, dtype: torch.dtype, devic
         )
         for is_loss in (True, False)
     ]
+
+
+def sampling_check(vocab_size: int, device: torch.device) -> Check:
+    """Compare the sampled tokens and the softmax's denominators with those of the plain code."""
+    rows = min(chunk_rows(vocab_size, device.type == "cpu"), MAX_ROWS[device.type]) // 2  # noise takes memory too
+    inputs = tuple(Input((size, WIDTH), torch.float32, has_gradient=False) for size in (rows, vocab_size))
+    keys = torch.from_numpy(row_keys(0, np.arange(rows), np.arange(rows))).to(device)
+
+    @torch.no_grad()
+    def outputs(hidden: Tensor, weight: Tensor, compiled: bool) -> list[Tensor]:
+        logits = hidden / math.sqrt(WIDTH) @ weight.T
+        logits[::2, ::2] = -torch.inf  # as after a filter
+        tokens = draw_tokens(logits, keys, token_hashes(vocab_size, device), SamplingConfig(temperature=1.0), compiled)
+        # Unlike its number, a token's weights are far from those of the next token.
+        return [weight[tokens], log_partition(logits, 1.0, compiled)]
+
+    return Check("sampling", inputs, partial(outputs, compiled=False), partial(outputs, compiled=True))

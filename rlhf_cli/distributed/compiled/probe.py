@@ -1,6 +1,6 @@
 """Build the compiled kernels of a model, compare them with the plain code on its device, and install them.
 
-Compilation applies to the trained models and to the reference or teacher. Generation, reward sources and vision towers
+Compilation applies to the trained models and to the reference or teacher. Decoding, reward sources and vision towers
 run uncompiled. A layer is replaced only if it computes exactly our formula, so LayerNorm, remote code and the RoPE of
 gpt-oss, DeepSeek-V3 and Llama 4 keep their own code. The softmax is not fused in `rlhf distill`, or with an adapter on
 the head. The dry run plans memory for the uncompiled model, which needs more.
@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.distributed.compiled.forwards import Method, suspendable
-from rlhf_cli.distributed.compiled.head import has_wide_products, head_checks
+from rlhf_cli.distributed.compiled.head import has_wide_products, head_checks, sampling_check
 from rlhf_cli.distributed.compiled.sites import Check, as_list, find_sites, linear_sites
 from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models import architecture
@@ -29,6 +29,7 @@ from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.node.compilers import missing_build_tools
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.logprobs import HeadKernels
+from rlhf_cli.ops.sampling import COMPILED
 
 # The compiler tunes a kernel for the size of its first call. A fixed size also gives a resumed run the same kernels.
 PROBE_ROWS = 1021
@@ -87,6 +88,15 @@ def compile_model(
     use_head_kernels(model, kernels)
     say(f"{name}: compiled {', '.join(dict.fromkeys(part for part, _ in checks))}")
     return True
+
+
+def compile_sampling(model: nn.Module, device: torch.device) -> None:
+    """Make the built-in engine sample from a model with compiled kernels, unless they fail. All ranks call it."""
+    check = sampling_check(architecture.vocab_size(model), device)
+    if (problem := _agreed_problem([("sampling", check)], device)) is None:
+        setattr(architecture.plain_model(model), COMPILED, True)
+    else:
+        notify("slow_path", f"the policy samples uncompiled, because {problem}; model.compile=false skips the attempt")
 
 
 def _head_checks(model: nn.Module, kernels: HeadKernels, device: torch.device) -> list[tuple[str, Check]]:
@@ -150,6 +160,8 @@ def _random(shape: Sequence[int], dtype: torch.dtype, device: torch.device, seed
 def _results(function: Method, inputs: Sequence[Tensor]) -> list[Tensor]:
     """A function's outputs, and the gradients of its inputs for random gradients of the outputs."""
     outputs = as_list(function(*inputs))
+    if not any(tensor.requires_grad for tensor in inputs):
+        return outputs
     upstream = [_random(part.shape, part.dtype, part.device, len(inputs) + i) for i, part in enumerate(outputs)]
     gradients = torch.autograd.grad(outputs, [tensor for tensor in inputs if tensor.requires_grad], upstream)
     return [tensor.detach() for tensor in (*outputs, *gradients)]

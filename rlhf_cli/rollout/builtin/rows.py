@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.ops.fast_paths import fast_paths
-from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
+from rlhf_cli.ops.sampling import draw_tokens, log_partition, row_keys, token_hashes
 from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.rollout.builtin.decoder import Decoder
 from rlhf_cli.rollout.request import Request, Sampled
@@ -37,6 +37,7 @@ class RunningRows:
     Args:
         version: See `Demand`. Without it no log-probabilities are computed.
         suppressed: Tokens that are never sampled, and that have no part in the log-probabilities.
+        compiled: Sample with the compiled kernels. They run outside the decoder's CUDA graphs.
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class RunningRows:
         seed: int,
         version: int | None,
         suppressed: Sequence[int] = (),
+        compiled: bool = False,
     ):
         self.decoder = decoder
         self.stops = stops
@@ -56,6 +58,7 @@ class RunningRows:
         self.seed = seed
         self.version = version
         self.suppressed = suppressed
+        self.compiled = compiled
         device = decoder.device
         self.table = torch.from_numpy(stops.table).to(device)
         self.hashes = token_hashes(self.table.shape[1], device)
@@ -122,6 +125,7 @@ class RunningRows:
     def _sample(self, steps: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Tokens, stop states and log-probabilities (k, n) of the next steps."""
         device = self.tokens.device
+        temperature = self.sampling.temperature
         positions = (self.lengths + np.arange(steps)[:, None]).ravel()  # step by step
         samples = np.array([row.request.sample for row in self.rows], np.uint64)
         keys = row_keys(self.seed, np.tile(samples, steps), positions)
@@ -132,12 +136,12 @@ class RunningRows:
             for token in self.suppressed:
                 logits[:, token] = float("-inf")
             # Before any filter, as in the trainer, so that the ratio of the two shows only the change of weights.
-            log_total = None if self.version is None else (logits / (self.sampling.temperature or 1.0)).logsumexp(-1)
+            log_total = None if self.version is None else log_partition(logits, temperature, self.compiled)
             too_early = self.lengths + step < self.min_new_tokens
             if too_early.any():
                 ends = self.table[self.states] >= self.stops.num_open  # (n, V), also those that complete a stop string
                 logits.masked_fill_(ends & torch.from_numpy(too_early).to(device)[:, None], float("-inf"))
-            self.tokens = draw_tokens(logits, step_keys, self.hashes, self.sampling)
+            self.tokens = draw_tokens(logits, step_keys, self.hashes, self.sampling, self.compiled)
             self.states = self.table[self.states, self.tokens].long()
             drawn += [self.tokens, self.states]
             if log_total is not None:

@@ -31,6 +31,7 @@ from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.ops.sampling import COMPILED
 from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.rollout.builtin.cpu_products import fast_decoding_products
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
@@ -152,6 +153,7 @@ def open_slots(
             seed,
             demand.version,
             suppressed,
+            hasattr(base, COMPILED),
         )
         with closing(Slots(rows, max_rows, context_length, refill, max_kept_tokens, shapes)) as slots:
             yield slots

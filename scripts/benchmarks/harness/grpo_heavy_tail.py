@@ -26,11 +26,11 @@ class ForcedRows(rows.RunningRows):
         with mock.patch.object(rows, "draw_tokens", self._draw):
             return super().advance()
 
-    def _draw(self, logits: Tensor, keys: Tensor, tokens: Tensor, sampling: SamplingConfig) -> Tensor:
+    def _draw(self, logits: Tensor, keys: Tensor, tokens: Tensor, sampling: SamplingConfig, compiled: bool) -> Tensor:
         wanted = torch.tensor([self._length(row.request) for row in self.rows])
         is_last = torch.from_numpy(self.lengths) + 1 == wanted
         is_end = self.table[self.states] >= self.stops.num_open
-        return draw_tokens(force_ends(logits, is_end, is_last), keys, tokens, sampling)
+        return draw_tokens(force_ends(logits, is_end, is_last), keys, tokens, sampling, compiled)
 
     def _length(self, request: Request) -> int:
         batch, index = divmod(request.sample, 1 << 32)  # see rl.ppo.flight.sample_number
