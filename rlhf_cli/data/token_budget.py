@@ -82,12 +82,14 @@ def split_responses(
     world_size: int,
     budget: TokenBudget,
     shared_lengths: np.ndarray | None = None,
+    min_passes: int = 1,
 ) -> Split:
     """Like `batches.split_groups`: [rank][micro-batch] = numbers from `rows`.
 
     Args:
         rows, counts, longest: The number of each row, its sequences, and the tokens of the longest, shape (G,).
         shared_lengths: With shared prompts, the tokens of each row, shape (G,). A micro-batch then has no padding.
+        min_passes: Of each rank, if there are enough rows.
     """
     sizes = counts * longest
     if shared_lengths is not None:
@@ -99,7 +101,7 @@ def split_responses(
             return _padded(counts, longest, world_size, num_passes)
         return _unpadded(sizes, world_size, num_passes)
 
-    split = _fastest(divide, sizes, int(counts.sum()), world_size, budget)
+    split = _fastest(divide, sizes, int(counts.sum()), world_size, budget, min_passes)
     return [[rows[batch].tolist() for batch in passes] for passes in split]
 
 
@@ -123,6 +125,7 @@ def _fastest(
     num_sequences: int,
     world_size: int,
     budget: TokenBudget,
+    min_passes: int = 1,
 ) -> SplitT:
     """Find the fastest division within the budget.
 
@@ -133,7 +136,7 @@ def _fastest(
     limit = max(budget, int(sizes.max(initial=0)))
     tokens_per_rank = int(sizes.sum()) / world_size
     most = max(1, math.ceil(len(sizes) / world_size))  # a row in each pass
-    num_passes = max(1, math.ceil(tokens_per_rank / limit))
+    num_passes = max(1, min_passes, math.ceil(tokens_per_rank / limit))
     if budget.max_sequences is not None:
         num_passes = max(num_passes, math.ceil(num_sequences / (budget.max_sequences * world_size)))
     best = None

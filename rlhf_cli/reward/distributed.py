@@ -53,7 +53,8 @@ def score_on_all_ranks(
     configs = {source.name: settings for source, settings in called}
 
     def score(source: RewardSource, indices: Sequence[int], report: Progress) -> dict[int, float]:
-        values = score_applicable(configs[source.name], source.score, [texts[i] for i in indices], report)
+        call = partial(source.score, gather=gather_results) if isinstance(source, ModelSource) else source.score
+        values = score_applicable(configs[source.name], call, [texts[i] for i in indices], report)
         return dict(zip(indices, values, strict=True))
 
     def score_share(sources: Sequence[RewardSource]) -> tuple[dict[str, dict[int, float]], Any]:
@@ -72,7 +73,7 @@ def score_on_all_ranks(
             by_source[name][list(values)] = torch.tensor(list(values.values()), dtype=torch.float64)
 
     record(known, {})
-    for sources in filter(None, (others, models)):  # apart, since a sharded model needs all ranks while it runs
+    for sources in filter(None, (others, *([model] for model in models))):  # apart, since a model needs all ranks
         for result in gather_results(partial(score_share, sources), is_long=sources is others and ranks.world_size > 1):
             record(*result)
     for judge in judges:

@@ -10,6 +10,7 @@ import torch
 
 from rlhf_cli.data.rows import Message
 from rlhf_cli.distributed.frozen import load_frozen
+from rlhf_cli.errors import DataError
 from rlhf_cli.models.heads.reward_head import use_pooled_head
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.save import save_model
@@ -125,8 +126,28 @@ def test_short_inputs_fill_a_pass_on_a_gpu(batch_size, on_cpu, num_passes):
     assert len(plan_passes(inputs, budget, [[row] for row in range(6)])) == num_passes
 
 
+def score_with_two_models(ranks, path):
+    """Rank 0 gets two texts, which would fit one pass, and rank 1 four."""
+    sources = [{"path": path, "template": "chatml", "name": name} for name in "ab"]
+    rewards = open_rewards(build(RewardConfig, {"sources": sources, "batch_size": 2}), CPU)
+    texts = [ScoredText(str(number), "x" * length) for number, length in enumerate((19, 6, 6, 6, 3, 3))]
+    with pytest.raises(DataError, match="Unicode"):
+        score_on_all_ranks(rewards, [*texts, ScoredText("", "\ud800")], ranks, lambda _: None)
+    with pytest.raises(DataError, match="in a pass"):
+        score_on_all_ranks(rewards, texts, ranks, mock.Mock(side_effect=DataError("in a pass") if ranks.rank else None))
+    counts = []
+    score_on_all_ranks(rewards, texts, ranks, counts.append)
+    return len(counts), sum(counts)
+
+
+@pytest.mark.distributed
+def test_ranks_make_as_many_passes_and_share_their_errors(run_on_ranks, tmp_path):
+    found = run_on_ranks(2, f"{__name__}:score_with_two_models", path=str(write_model(tmp_path, "llama")))
+    assert list(map(tuple, found)) == [(4, 4), (4, 8)]
+
+
 def score_unevenly(ranks, path, placement):
-    """The ranks probe in different calls, and have different numbers of passes."""
+    """The ranks probe in different calls, and one has no text in the last."""
     frozen = []
 
     def load(source, info, device):

@@ -1,7 +1,7 @@
 """Divide a reward model's texts among the ranks, and a rank's inputs into passes with data/token_budget.py.
 
-Each rank tokenizes and plans only its own texts. With a sharded model, a rank that has finished takes part in the
-gathers of the remaining passes (distributed/frozen.py).
+Each rank tokenizes and plans only its own texts. The ranks of a sharded model wait for each other in every pass, so
+they agree on the number of passes. One that still finishes early takes part in the gathers (distributed/frozen.py).
 """
 
 from __future__ import annotations
@@ -52,7 +52,11 @@ def pass_budget(inputs: Inputs, batch_size: int, row_tokens: int, on_cpu: bool) 
 
 
 def plan_passes(
-    inputs: Inputs, budget: TokenBudget, shared: Sequence[Group] = (), image_token: int | None = None
+    inputs: Inputs,
+    budget: TokenBudget,
+    shared: Sequence[Group] = (),
+    image_token: int | None = None,
+    min_passes: int = 1,
 ) -> list[list[Group]]:
     """Return the groups of each pass.
 
@@ -68,5 +72,5 @@ def plan_passes(
     counts = np.array(list(map(len, groups)))
     longest = lengths[[group[0] for group in groups]]
     flat = np.array([flat_length(inputs, group, image_token) for group in groups]) if shared else None
-    (passes,) = split_responses(np.arange(len(groups)), counts, longest, 1, budget, flat)
+    (passes,) = split_responses(np.arange(len(groups)), counts, longest, 1, budget, flat, min_passes)
     return [[groups[number] for number in numbers] for numbers in passes if numbers]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import groupby
 from typing import Any
 
@@ -45,7 +45,7 @@ from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
 from rlhf_cli.reward.model.info import RewardModelInfo, source_errors
 from rlhf_cli.reward.model.inputs import Inputs
-from rlhf_cli.reward.model.passes import ROW_TOKENS, pass_budget, plan_passes
+from rlhf_cli.reward.model.passes import ROW_TOKENS, Group, pass_budget, plan_passes
 from rlhf_cli.reward.model.reader import ModelReader
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
 from rlhf_cli.store.artifacts import OWN_CLASS
@@ -55,6 +55,7 @@ MEASURES = ("log_prob", "probability", "margin", "logit")
 
 # load_classifier, or another function for callers that share the weights or keep them elsewhere between uses.
 LoadModel = Callable[[RewardSourceConfig, RewardModelInfo, torch.device], Any]
+Gather = Callable[[Callable[[], int]], list[int]]  # runs a function on all ranks, which share its results or errors
 
 
 def load_classifier(config: RewardSourceConfig, info: RewardModelInfo, device: torch.device) -> Any:
@@ -136,21 +137,15 @@ class ModelSource:
             self._takes_images = True
 
     @torch.no_grad()
-    def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
-        """The score of a text depends on the others only by rounding."""
-        inputs = self.reader.inputs(texts)
-        if inputs.images:
-            self.expect_images()
-        self._count_truncated(inputs)
-        check_untested_model(self.model)
+    def score(self, texts: Sequence[ScoredText], progress: Progress, gather: Gather | None = None) -> list[float]:
+        """The score of a text depends on the others only by rounding. With `gather`, all ranks must call it."""
+        read = cache(partial(self._read, texts))  # first called within `gather`, since it may fail on one rank
+        min_passes = max(gather(lambda: len(self._plan(*read())))) if gather else 1
+        inputs, shared = read()
         scores = [0.0] * len(texts)
-        runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)))
-        shared = [list(run) for _, run in runs] if self._shares(inputs) else []
-        image_token = self.info.processor.token_id if inputs.images else None
-        budget = pass_budget(inputs, self.batch_size, self.row_tokens, self.device.type == "cpu")
-        for groups in plan_passes(inputs, budget, shared, image_token):
+        for groups in self._plan(inputs, shared, min_passes):
             rows = [row for group in groups for row in group]
-            flat = flat_row(inputs, groups, image_token) if shared else None
+            flat = flat_row(inputs, groups, self._image_token(inputs)) if shared else None
             logits = self._logits(inputs, rows, flat).float()
             label = self.info.label
             values = logits[:, 0] if label is None else self.measure(logits, label)
@@ -169,6 +164,23 @@ class ModelSource:
         """Whether the model would not read all of this text, or the text has more than `limit` tokens."""
         inputs = self.reader.inputs([text])
         return inputs.truncated > 0 or len(inputs.token_ids[0]) > limit
+
+    def _read(self, texts: Sequence[ScoredText]) -> tuple[Inputs, list[Group]]:
+        """Return the inputs, and their groups if prompts can be shared."""
+        inputs = self.reader.inputs(texts)
+        if inputs.images:
+            self.expect_images()
+        self._count_truncated(inputs)
+        check_untested_model(self.model)
+        runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)))
+        return inputs, [list(run) for _, run in runs] if self._shares(inputs) else []
+
+    def _plan(self, inputs: Inputs, shared: list[Group], min_passes: int = 1) -> list[list[Group]]:
+        budget = pass_budget(inputs, self.batch_size, self.row_tokens, self.device.type == "cpu")
+        return plan_passes(inputs, budget, shared, self._image_token(inputs), min_passes)
+
+    def _image_token(self, inputs: Inputs) -> int | None:
+        return self.info.processor.token_id if inputs.images else None
 
     def _shares(self, inputs: Inputs) -> bool:
         if not (self.may_share and fast_paths.are_on) or min(self.batch_size, len(inputs.token_ids)) < 2:
