@@ -3,6 +3,7 @@
     python scripts/benchmarks/iteration_counts.py                       the three 8B recipes, and the defaults
     python scripts/benchmarks/iteration_counts.py ppo raft              a stage alone has its default options
     python scripts/benchmarks/iteration_counts.py grpo/qwen3_8b ppo.lag=0
+    python scripts/benchmarks/iteration_counts.py grpo/qwen3_8b --response 4400
 
 Lengths are invented, independent and log-normal. Prompts average 150 tokens, and responses 450 before the limit, which
 is the recipe's or 2,048. The memory plan, the scheduler, the built-in engine and the division into passes are the
@@ -10,9 +11,9 @@ program's own. generation.engine=auto counts as the built-in engine, and each GP
 iterations stand for the whole run.
 
 Tokens, steps, passes and graphs are counts. Seconds are estimates from the rates in harness/counted_engines.py, which
-no GPU has confirmed; a pass or a generation takes as long as its slowest rank. They include scheduled evaluations and
-checkpoints, but neither the start and the final files of a run nor rewards that need no GPU. Every response of PPO and
-GRPO is trained on. Decoding is assumed to skip padding.
+no GPU has confirmed; a pass or a generation takes as long as its slowest rank. They include attention, sampling, the
+host's work, scheduled evaluations and checkpoints, but neither the start and the final files of a run nor rewards that
+need no GPU. Every response of PPO and GRPO is trained on. Decoding is assumed to skip padding.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from harness.counted_engines import (
     CountedBuiltin,
     CountedVllm,
     Length,
+    attention_seconds,
     stubbed_sampler,
 )
 from harness.counted_run import Period, generate_run
@@ -141,13 +143,20 @@ def count_iteration(run: str, overrides: Sequence[str] = (), mean_response: int 
 
     by_period = [(period.weight / config.iterations.num_iterations, count_generation(period)) for period in periods]
     phases = {name: total_of(own[name].times(weight) for weight, own in by_period) for name in by_period[0][1]}
+    # With a lag, the simulated iterations may generate more or fewer tokens than they use. A whole run does not.
+    num_sampled = phases["decoding"].needed
+    used = num_sampled / mean(lambda period: sum(tally.sampled for ranks in period.generations for tally in ranks))
+    phases["decoding"] = phases["decoding"].times(used)._replace(needed=num_sampled)
+    phases["sampling"] = Phase(0, 0, 0, cost.sampling_seconds(SIZE, config, num_sampled / WORLD_SIZE))
     tokens = mean(lambda period: num_tokens(period.batch))
     first = periods[0]
     for name, phase in count_passes(config, estimate, with_random_tokens(first.batch)).items():
         phases[name] = phase.times(tokens / num_tokens(first.batch))
     evaluation = count_evaluation(config, estimate, first.held_out)
     phases["held-out scores"] = evaluation.times(mean(lambda period: bool(period.held_out)))
-    read_cache = mean(lambda period: sum(tally.cached for ranks in period.generations for tally in ranks))
+    num_responses = mean(lambda period: len(period.batch + period.held_out))
+    phases["host"] = Phase(0, 0, 0, cost.host_seconds(config.stage, num_responses, num_sampled / num_responses))
+    read_cache = used * mean(lambda period: sum(tally.cached for ranks in period.generations for tally in ranks))
     needed_cache = mean(lambda period: sum(map(cache_reads, period.batch + period.held_out)))
     saving = checkpoint_seconds(config, estimate.checkpoint, total_of(phases.values()).seconds)
     return Iteration(config, options, phases, tokens, read_cache, needed_cache, saving)
@@ -272,7 +281,8 @@ def count_passes(config: Any, estimate: Any, samples: Sequence[Sample]) -> dict[
         phases["old policy"] = count_reading(config, samples, old_rows)
     passes = [response_passes(config, samples, step) for step in steps]
     needed = config.ppo.ppo_epochs * needed_tokens(samples, rows)
-    phases["policy's update"] = training(passes, needed, config, num_trained)
+    attention = config.ppo.ppo_epochs * rank_attention(samples)
+    phases["policy's update"] = training(passes, needed, attention, config, num_trained)
     if config.ppo.has_critic:
         phases["critic's values"] = count_reading(config, samples, rows)
         phases["critic's update"] = phases["policy's update"]
@@ -292,6 +302,11 @@ def needed_tokens(samples: Sequence[Sample], rows: Sequence[int]) -> int:
     return count_tokens(samples, rows, share_prompts=True) - len(rows)
 
 
+def rank_attention(samples: Iterable[Sample]) -> float:
+    """The seconds of attention in a forward pass, if the ranks have equal parts."""
+    return attention_seconds(len(sample.prompt_ids) + sample.num_sampled for sample in samples) / WORLD_SIZE
+
+
 def batching_of(config: Any) -> Batching:
     return Batching(config.train.micro_batch_size, config.train.token_budget, share_prompts=True)
 
@@ -303,16 +318,17 @@ def response_passes(config: Any, samples: Sequence[Sample], rows: Iterable[int])
 
 
 def count_reading(config: Any, samples: Sequence[Sample], rows: Sequence[int], placement: Any = "keep") -> Phase:
-    return reading(response_passes(config, samples, rows), needed_tokens(samples, rows), placement)
+    attention = rank_attention(samples[row] for row in rows)
+    return reading(response_passes(config, samples, rows), needed_tokens(samples, rows), attention, placement)
 
 
-def reading(passes: Passes, needed: int, placement: Any) -> Phase:
+def reading(passes: Passes, needed: int, attention: float, placement: Any) -> Phase:
     longest = np.max(passes, 0)
     seconds = cost.reading_seconds(SIZE, placement, WORLD_SIZE, longest.sum(), len(longest))
-    return Phase(int(np.sum(passes)), needed, len(longest), seconds)
+    return Phase(int(np.sum(passes)), needed, len(longest), seconds + attention)
 
 
-def training(steps: Sequence[Passes], needed: int, config: Any, num_trained: int) -> Phase:
+def training(steps: Sequence[Passes], needed: int, attention: float, config: Any, num_trained: int) -> Phase:
     longest = [np.max(passes, 0) for passes in steps]
     planned = planned_recomputation(config.model.gradient_checkpointing)
     seconds = 0.0
@@ -322,6 +338,7 @@ def training(steps: Sequence[Passes], needed: int, config: Any, num_trained: int
             fraction = np.average([planned.fraction_for(tokens) for tokens in step], weights=step)
             own = with_overrides(config, {CHECKPOINTING: float(fraction)})
         seconds += cost.step_seconds(SIZE, num_trained, own, WORLD_SIZE, step.sum(), len(step))
+        seconds += cost.attention_passes(own) * attention / len(steps)
     return Phase(int(sum(map(np.sum, steps))), needed, sum(map(len, longest)), seconds)
 
 
@@ -336,7 +353,8 @@ def count_fine_tuning(config: Any, selected: Sequence[Sample], num_trained: int)
             return int(lengths[batch].sum() if is_flat else len(batch) * lengths[batch].max(initial=0))
 
         steps.append([list(map(tokens, batches)) for batches in planned.by_rank])
-    return training(steps, config.raft.epochs * int((lengths - 1).sum()), config, num_trained)
+    epochs = config.raft.epochs
+    return training(steps, epochs * int((lengths - 1).sum()), epochs * rank_attention(selected), config, num_trained)
 
 
 def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Phase:
@@ -345,17 +363,19 @@ def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Pha
     size = PART * WORLD_SIZE if config.stage == "raft" else len(rows)
     rounds: list[tuple[int, ...]] = []
     for first in rows[::size]:
-        by_rank = texts_by_rank(texts, rows[first : first + size], WORLD_SIZE)
-        rounds += zip_longest(*(reward_passes(config, [samples[row] for row in own]) for own in by_rank), fillvalue=0)
-    return reading(np.transpose(rounds).tolist(), count_tokens(samples, rows, share_prompts=True), placement)
+        shares = [[samples[i] for i in own] for own in texts_by_rank(texts, rows[first : first + size], WORLD_SIZE)]
+        num_passes = max(len(list(reward_passes(config, share))) for share in shares)
+        rounds += zip_longest(*(reward_passes(config, share, num_passes) for share in shares), fillvalue=0)
+    needed = count_tokens(samples, rows, share_prompts=True)
+    return reading(np.transpose(rounds).tolist(), needed, rank_attention(samples), placement)
 
 
-def reward_passes(config: Any, samples: Sequence[Sample]) -> Iterable[int]:
+def reward_passes(config: Any, samples: Sequence[Sample], min_passes: int = 1) -> Iterable[int]:
     """The tokens in each pass of `ModelSource.score`. A response's last token stands for the EOS."""
     inputs = Inputs([[*sample.prompt_ids.tolist(), *sample.response_ids.tolist()] for sample in samples], None, 0)
     budget = pass_budget(inputs, config.reward.batch_size, LONGEST_PROMPT + config.generation.max_new_tokens, False)
     shared = [list(run) for _, run in groupby(range(len(samples)), lambda row: samples[row].prompt_key)]
-    for groups in plan_passes(inputs, budget, shared):
+    for groups in plan_passes(inputs, budget, shared, min_passes=min_passes):
         lengths = [len(inputs.token_ids[row]) for group in groups for row in group]
         flat = flat_row(inputs, groups)
         yield len(lengths) * max(lengths) if flat is None else len(flat.token_ids)
@@ -405,14 +425,16 @@ def summary(run: str, iteration: Iteration) -> dict[str, str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("stages", nargs="*", help="ppo, grpo, raft or STAGE/RECIPE; KEY=VALUE applies to all of them")
-    words = parser.parse_args().stages
+    parser.add_argument("--response", type=int, default=MEAN_RESPONSE, help="the mean length before the limit")
+    options = parser.parse_intermixed_args()
+    words = options.stages
     overrides = [word for word in words if "=" in word or word.startswith("~")]
     rows = []
     for run in [word for word in words if word not in overrides] or RUNS:
         if run.partition("/")[0] not in RUNS:
             parser.error(f"{run}: the stage must be ppo, grpo or raft")
         try:
-            iteration = count_iteration(run, overrides)
+            iteration = count_iteration(run, overrides, options.response)
         except ConfigError as error:
             parser.error(str(error))
         print(describe(run, iteration), flush=True)

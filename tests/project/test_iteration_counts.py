@@ -42,6 +42,8 @@ def test_a_batch_by_hand(engine, step, fixed):
     cached = sum(range(11, 11 + 8)) + sum(range(11, 11 + 40))
     assert (batch.steps, batch.rows, batch.prefilled, batch.cached) == (40, 48, 20, cached)
     assert batch.seconds == pytest.approx(40 * step + 20 * 4e-5 + cached * 2**17 / 2.7e12 + fixed, abs=3e-4)
+    assert batch.sampled == 48
+    assert batch.prefill_attention_seconds == pytest.approx(2 * sum(range(11)) * 4 * 4096 * 32 / 300e12)
     assert (with_held_out.steps, with_held_out.rows) == (40, 96)
     assert last_evaluation == batch
 

@@ -315,7 +315,7 @@ def _forecast(choice: ChosenPlan, planned: TrainingConfig, num_steps: int) -> Fo
         return Forecast(max(sum(sizes.values()) for sizes in needs.phases.values()), None, True, None)
     peak_bytes = max(map(fit.peak_bytes, needs.phases.values()))
     has_vllm = isinstance(planned, RlConfig) and planned.generation.engine == "vllm"
-    return Forecast(peak_bytes, gpu_bytes, search.can_fit(), num_steps * needs.seconds, has_vllm)
+    return Forecast(peak_bytes, gpu_bytes, search.can_fit(), num_steps * needs.total_seconds, has_vllm)
 
 
 def _verdict(choice: ChosenPlan, requested: TrainingConfig) -> str:

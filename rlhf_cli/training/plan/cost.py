@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import numpy as np
 from transformers import PretrainedConfig
 
 from rlhf_cli.distributed.frozen import Placement
 from rlhf_cli.models.architecture import hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
-from rlhf_cli.models.memory.block_sizes import active_parameters
+from rlhf_cli.models.memory.block_sizes import active_parameters, attention_flops
 from rlhf_cli.models.trainable import count_parameters, find_blocks
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.stages.base import TrainingStageConfig
 
 # Seconds per parameter.
@@ -36,6 +38,16 @@ TILING = 1 / 4  # model.tiled_mlp repeats the forward pass of the MLPs
 UNFUSED_SCORE = 40 * CACHE_BYTE  # an attention score is read or written about ten times, in fp32
 PLAIN_RECURRENCE = BLOCK / 4 / 64  # per token and layer: a quarter of a block's operations for every 64 tokens
 PLAIN_CONVOLUTION = 2e5 * CACHE_BYTE  # likewise: about twelve more copies of 8,192 channels
+ATTENTION_FLOP = 1 / 300e12  # seconds, in a fused kernel
+ATTENTION_BACKWARD = 2.5  # times the forward pass
+# The bytes that sampling moves for each logit.
+FUSED_SAMPLING = 24
+PLAIN_SAMPLING = 204
+VLLM_SAMPLING = 56
+# The host's seconds in an iteration of each 8B recipe on 8 ranks; see scripts/benchmarks/host_time.py.
+HOST_PPO = 1.7  # 1,024 responses of 430 tokens
+HOST_RAFT = 7.3  # 8,192 such responses
+HOST_GRPO = 3.8  # 1,024 responses of 4,100 tokens
 # On a CPU, REDUCE and BLOCK in units of TOKEN.
 CPU_REDUCE = 48
 CPU_BLOCK = 2e7
@@ -112,6 +124,30 @@ def reading_offload_seconds(size: ModelSize, placement: Placement, world_size: i
     """Return the part of `reading_seconds` that is due to offloading."""
     num_copies = {"offload": 1, "stream": max(1.0, num_passes)}.get(placement, 0)
     return num_copies * COPY * size.total / world_size
+
+
+def attention_seconds(architecture: PretrainedConfig, length: float) -> float:
+    """Estimate attention in the forward pass of a sequence, which `step_seconds` and `reading_seconds` omit."""
+    return ATTENTION_FLOP * attention_flops(architecture, np.array([round(length)]))
+
+
+def attention_passes(config: TrainingStageConfig) -> float:
+    """Return the attention of training, in forward passes."""
+    return 1 + config.model.recomputed_fraction + ATTENTION_BACKWARD
+
+
+def sampling_seconds(size: ModelSize, config: RlConfig, num_tokens: float) -> float:
+    """Estimate the sampling of so many tokens from their logits, without top-k or top-p."""
+    builtin = FUSED_SAMPLING if config.fast_paths and config.model.compile is not False else PLAIN_SAMPLING
+    num_bytes = VLLM_SAMPLING if config.generation.engine == "vllm" else builtin
+    return CACHE_BYTE * num_bytes * size.vocab_size * num_tokens
+
+
+def host_seconds(stage: str, num_responses: float, length: float) -> float:
+    """Estimate how long the GPUs wait for the host's work on the responses of all ranks, which have `length` tokens."""
+    per_response = HOST_RAFT / 8192 if stage == "raft" else HOST_PPO / 1024
+    per_token = (HOST_GRPO - HOST_PPO) / 1024 / (4100 - 430)
+    return num_responses * (per_response + per_token * (length - 430))
 
 
 def generation_seconds(size: ModelSize, num_tokens: int, num_batches: float) -> float:

@@ -68,13 +68,14 @@ class Needs(NamedTuple):
     Attributes:
         phases: Bytes on the device in each phase, by purpose. LOADING has those that stay between the phases.
         host: Bytes of CPU memory, for offloading and for a base that ZeRO-3 cannot shard while it loads.
-        seconds: Of a step, or of an iteration.
+        seconds: Of a step, or of an iteration, without `common_seconds`. Plans are ranked by it.
         batches: For generation and scoring: the option that sets its batch size, and the size in effect.
         problem: Why vLLM does not fit, if it does not.
         vllm: None unless the plan decides how much memory vLLM gets.
         options: Those that the estimate has chosen itself, because they follow from the memory at rest.
         offload_seconds: The part of `seconds` that is due to offloading.
         split_penalty_seconds: What an automatic split of vLLM must save against a layout that needs none.
+        common_seconds: The work that hardly depends on the plan: attention, sampling and the host's.
     """
 
     phases: dict[str, dict[str, int]]
@@ -86,6 +87,11 @@ class Needs(NamedTuple):
     options: Overrides = {}
     offload_seconds: float = 0.0
     split_penalty_seconds: float = 0.0
+    common_seconds: float = 0.0
+
+    @property
+    def total_seconds(self) -> float:
+        return self.seconds + self.common_seconds
 
 
 class Workload(Protocol):

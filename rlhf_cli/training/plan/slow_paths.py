@@ -63,8 +63,8 @@ def report_offloading(config: TrainingConfig, needs: Needs) -> None:
         notify(
             "offloading",
             f"the plan offloads the {' and the '.join(offloaded)} to CPU memory ({needs.host / 2**30:.1f} GiB per"
-            f" rank), which takes an estimated {needs.offload_seconds:,.1f} of the {needs.seconds:,.1f} seconds of each"
-            f" {unit} on H100s",
+            f" rank), which takes an estimated {needs.offload_seconds:,.1f} of the {needs.total_seconds:,.1f} seconds"
+            f" of each {unit} on H100s",
         )
 
 

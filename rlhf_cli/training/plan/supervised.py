@@ -164,13 +164,14 @@ class SupervisedWorkload:
         self.size = cost.model_size(architecture)
         self.num_blocks = self.size.num_blocks if self.size.can_recompute else 0
         self.row_tokens = self.rows.largest
+        mean_length = float(data.train.lengths.mean())
+        self._token_attention = cost.attention_seconds(architecture, mean_length) / mean_length
         self._image_tokens = most_image_tokens(data, architecture.image_token_id) if has_images(data) else 0
         self._changes_base = config.model.init != "scratch" and changes_base(model_start(config), config.lora)
         self._memo = fit.Memo()
         self._shell = attention_shell(architecture, config.model)
         if for_gpu:
-            length = float(data.train.lengths.mean())
-            report_missing_paths(self._shell, self.size, length, lambda: _repeated_prompts(config, data))
+            report_missing_paths(self._shell, self.size, mean_length, lambda: _repeated_prompts(config, data))
 
     def placements(self, config: SupervisedConfig) -> Mapping[str, Sequence[Any]]:
         return {}
@@ -242,7 +243,8 @@ class SupervisedWorkload:
         offloading = cost.step_offload_seconds(
             self.size, training.trainable_params, config, self.world_size, num_passes
         )
-        return Needs(phases, host, seconds, batches, offload_seconds=offloading)
+        attention = self._token_attention * cost.attention_passes(config) * tokens / train.sequence_parallel
+        return Needs(phases, host, seconds, batches, offload_seconds=offloading, common_seconds=attention)
 
     def disk_needs(self, config: SupervisedConfig) -> DiskNeeds:
         train = config.train

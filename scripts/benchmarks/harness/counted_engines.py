@@ -6,7 +6,7 @@ The built-in engine is the program's own, without its forward passes and its sam
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache
@@ -38,10 +38,16 @@ DECODING_STEP = cost.DECODE * SIZE.total  # 8.0 ms, or READ_TOKEN for each row i
 VLLM_STEP = cost.VLLM_DECODE * SIZE.total  # 6.2 ms, likewise
 HOST_BYTE = cost.COPY / 2  # 10 GB/s to or from CPU memory
 CACHE_BYTE = cost.CACHE_BYTE
+ATTENDED_PAIR = cost.attention_seconds(LLAMA3_1_8B, 1)  # a query and a key, in a forward pass
 GRAPH = 0.07
 CHECKPOINT_BYTE = 1 / 2e9
 
 Length = Callable[[int], int]  # `Request.sample` -> the length of that response without a limit
+
+
+def attention_seconds(lengths: Iterable[int]) -> float:
+    """Of a forward pass over sequences of these lengths."""
+    return ATTENDED_PAIR * sum(length * (length + 1) / 2 for length in lengths)
 
 
 @dataclass
@@ -50,10 +56,12 @@ class Tally:
 
     steps: int = 0
     rows: int = 0
+    sampled: int = 0  # `rows` without padding and rows that have ended
     cached: int = 0
     decoding_seconds: float = 0.0
     prefilled: int = 0
     prefill_passes: int = 0
+    prefill_attention_seconds: float = 0.0
     graphs: set[object] = field(default_factory=set)
     transfer_seconds: float = 0.0
 
@@ -65,7 +73,7 @@ class Tally:
 
     @property
     def prefill_seconds(self) -> float:
-        return READ_TOKEN * self.prefilled + PREFILL_PASS * self.prefill_passes
+        return READ_TOKEN * self.prefilled + PREFILL_PASS * self.prefill_passes + self.prefill_attention_seconds
 
     @property
     def seconds(self) -> float:
@@ -109,6 +117,7 @@ class CountedDecoder(decoder.GraphDecoder):
     def _read(self, lines: Sequence[np.ndarray], *_: Any) -> None:
         self.tally.prefill_passes += 1
         self.tally.prefilled += len(lines) * max(map(len, lines))
+        self.tally.prefill_attention_seconds += attention_seconds(map(len, lines))
 
     def reshape(self, shape: Any) -> None:
         self._count_copy()
@@ -139,6 +148,7 @@ class ScriptedRows(rows.RunningRows):
             self.decoder.step(self.tokens)
         length = self.decoder.model.length
         left = np.array([length(row.request.sample) for row in self.rows]) - self.lengths
+        self.decoder.tally.sampled += int(np.minimum(left, steps).sum())
         has_ended = np.arange(1, steps + 1)[:, None] >= left
         return has_ended, has_ended * (self.stops.num_open + 1), np.zeros(has_ended.shape)
 
@@ -230,6 +240,7 @@ class PagedGeneration:
             self._start(*self.waiting.popleft())
         self.num_rounds += 1
         self.num_cached += len(self.running)
+        self.tally.sampled += len(self.running)
         self.tally.add_step(len(self.running), self.num_cached, VLLM_STEP)
         return [(key, self._finish(key)) for key in self.endings.pop(self.num_rounds, ())]
 
@@ -245,7 +256,9 @@ class PagedGeneration:
 
     def _start(self, key: int, request: Request) -> None:
         size = len(request.context) - 1
-        self.tally.prefilled += len(request.begun.token_ids) if request.prompt_key in self.read_prompts else size
+        num_known = len(request.prompt) - 1 if request.prompt_key in self.read_prompts else 0
+        self.tally.prefilled += size - num_known
+        self.tally.prefill_attention_seconds += attention_seconds([size]) - attention_seconds([num_known])
         self.read_prompts.add(request.prompt_key)
         self.num_cached += size
         self.num_reserved += self._final_size(request)

@@ -51,6 +51,16 @@ def test_the_cost_of_offloading_is_the_difference_to_the_same_plan_without_it(tm
         config = with_overrides(search.config, {"deepspeed": group})
         needs = search.workload.needs(config, NODE.gpu_bytes)
         report_offloading(config, needs)
-        seconds.append(needs.seconds)
+        seconds.append(needs.total_seconds)
     (line,) = messages(notice_handler, "offloading")
     assert f"{seconds[1] - seconds[0]:.1f} of the {seconds[1]:.1f} seconds" in line
+
+
+def test_an_iteration_counts_attention_sampling_and_the_host(tmp_path):
+    """Each rank has 128 responses of 4,100 tokens to prompts of 512. Two layers have heads of 4,096 features in all."""
+    words = ["generation.engine=own", "generation.max_new_tokens=4100", "model.gradient_checkpointing=false"]
+    search = open_search(tmp_path, DENSE, "grpo", *words, "ppo.kl_coef=0.1")
+    attention = (3.5 + 1) * 2 * 4 * 4096 * sum(range(4613)) / 300e12  # in the update and in the reference
+    decoding = 4100 * (2 * 4 * 4096 * (512 + 2050) + 24 * DENSE.vocab_size) / 2.7e12
+    needs = search.workload.needs(search.config, NODE.gpu_bytes)
+    assert needs.total_seconds - needs.seconds == pytest.approx(128 * (attention + decoding) + cost.HOST_GRPO, rel=1e-3)

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.models.memory.estimate import cache_bytes
 from rlhf_cli.options import schema
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.rollout.builtin.sampler import MAX_SHORT_ROWS
@@ -48,7 +49,7 @@ def suggest_vllm_plan(choice: ChosenPlan) -> None:
     except Exception:  # advice must not cost the run its own plan
         log.info("no plan with vLLM could be estimated", exc_info=True)
         return
-    speedup = choice.plan.needs.seconds / needs.seconds
+    speedup = choice.plan.needs.total_seconds / needs.total_seconds
     if speedup >= MIN_SPEEDUP and needs.problem is None and fit.fits(needs.phases, gpu_bytes):
         install = "" if config.generation.vllm.python_path.is_file() else "run `rlhf install-vllm` and "
         notify(
@@ -84,6 +85,10 @@ def suggest_vllm(
     own = cost.generation_seconds(workload.sizes[0], own_steps, 1)
     assert plans[1].vllm is not None
     vllm = cost.vllm_seconds(workload.sizes[0], vllm_steps, plans[1].vllm.settings.tensor_parallel)
+    num_read = sum(length * (longest + length) // 2 for length in lengths) // world_size
+    attention = cost.CACHE_BYTE * cache_bytes(workload.models.trained[0].config, plans[0].dtype, 1, num_read)
+    own += attention + cost.sampling_seconds(workload.sizes[0], plans[0].config, sum(lengths) / world_size)
+    vllm += attention + cost.sampling_seconds(workload.sizes[0], plans[1].config, sum(lengths) / world_size)
     if own - vllm > max(MIN_SAVING * own, cost.VLLM_START / config.iterations.num_iterations):
         notify(
             "faster_engine",

@@ -7,7 +7,7 @@ from typing import Any
 
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.ranks import GENERATION, SCORING
-from rlhf_cli.models.memory.estimate import training_shell
+from rlhf_cli.models.memory.estimate import cache_bytes, training_shell
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.options import AUTO, Unset
 from rlhf_cli.training.plan import cost
@@ -56,6 +56,7 @@ class RlWorkload:
         self.sizes = [models.memo.call(cost.model_size, model.config) for model in models.trained]
         self.num_blocks = self.sizes[0].num_blocks if all(size.can_recompute for size in self.sizes) else 0
         self.row_tokens = longest_prompt + config.generation.max_new_tokens
+        self._mean_length = self.row_tokens - max(0, longest_prompt) / 2
         self._changes_base = changes_base(find_start(config.model.path, config.model.revision), config.lora)
         if for_gpu:
             shell = models.memo.call(training_shell, models.trained[0].config, config.model.attn_implementation)
@@ -115,6 +116,7 @@ class RlWorkload:
             options,
             offload_seconds,
             split_penalty * (estimate.vllm_seconds() or 0.0),
+            self._common_seconds(config, estimate),
         )
 
     def largest_passes(self, config: RlConfig) -> list[LargestPass]:
@@ -150,7 +152,7 @@ class RlWorkload:
         """
         train = config.train
         world_size = self.world_size
-        length = self.row_tokens - max(0, self.longest_prompt) / 2
+        length = self._mean_length
         rows_per_pass: float = train.micro_batch_size
         if train.token_budget is not None:
             rows_per_pass = max(1.0, train.token_budget / length)
@@ -178,6 +180,24 @@ class RlWorkload:
             builtin = cost.generation_seconds(self.sizes[0], config.generation.max_new_tokens, num_batches)
             seconds += estimate.vllm_seconds() or builtin
         return seconds, offloading
+
+    def _common_seconds(self, config: RlConfig, estimate: Estimate) -> float:
+        """Estimate the attention, the sampling and the host's work of the same iteration."""
+        call = self.models.memo.call
+        plan = config.iterations
+        num_tokens = config.generation.max_new_tokens
+        trained = sum(call(cost.attention_seconds, model.config, self._mean_length) for model in self.models.trained)
+        frozen = [call(cost.attention_seconds, model.config, self._mean_length) for model in estimate.frozen]
+        response = sum(frozen[1:]) + frozen[0] * (MONITORED if config.models.only_monitors_kl else 1)
+        if plan.is_generated:
+            response += cost.sampling_seconds(self.sizes[0], config, num_tokens)
+        if plan.is_generated and estimate.vllm is None:  # vLLM's steps include their reads of the KV cache
+            context = round(self._mean_length - num_tokens / 2)
+            num_bytes = call(cache_bytes, self.models.trained[0].config, estimate.dtype, 1, context)
+            response += cost.CACHE_BYTE * num_bytes * num_tokens
+        step = config.batch.rows_per_step * trained * cost.attention_passes(config)
+        device = (plan.num_steps * step + plan.num_responses * response) / self.world_size
+        return device + cost.host_seconds(config.stage, plan.num_responses, num_tokens)
 
     def pass_options(self, config: RlConfig, unset: frozenset[str], on_cpu: bool) -> Overrides:
         train = config.train
