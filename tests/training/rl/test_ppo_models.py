@@ -183,7 +183,7 @@ def test_tokenizers_are_compared_again_only_after_a_change(made: Path) -> None:
     question = (bundle, str(made / "rm" / "model"), None, False)
     assert token_mismatch(*question) is None
     with mock.patch("rlhf_cli.training.plan.rl.sources.tokenizer_of", side_effect=AssertionError):
-        assert token_mismatch(*question) is None
+        assert token_mismatch(*question, allows_none=True) is None
     bundle.tokenizer.add_tokens(["<new>"])
     assert "different tokenizer" in token_mismatch(*question)
 

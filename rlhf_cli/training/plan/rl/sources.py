@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 
 from transformers import PretrainedConfig
 
+from rlhf_cli.data.render.templates import Template
 from rlhf_cli.distributed.frozen import Placement
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
@@ -31,8 +32,8 @@ AT_REST = {
     "offload": "in CPU memory between uses",
     "stream": "in CPU memory, copied to the GPU block by block",
 }
-# The results of `token_mismatch`, which takes seconds. They last as long as the policy's tokenizer: for one stage.
-_MISMATCHES: WeakKeyDictionary[object, dict[tuple[object, ...], str | None]] = WeakKeyDictionary()
+# The results of `_template_if_same_tokens`, which takes seconds. They last as long as the policy's tokenizer: a stage.
+_COMPARED: WeakKeyDictionary[object, dict[tuple[object, ...], Template | None]] = WeakKeyDictionary()
 
 
 def frozen_placement(config: RlConfig, world_size: int) -> Placement:
@@ -100,33 +101,16 @@ def token_mismatch(
     if bundle is None:
         return None
     tokenizer = bundle.tokenizer
-    question = (path, revision, trust_remote_code, with_roles, allows_none)
+    question = (path, revision, trust_remote_code, with_roles)
     key = (question, len(tokenizer), repr(tokenizer.special_tokens_map), repr(bundle.template), bundle.has_images)
-    known = _MISMATCHES.setdefault(tokenizer, {})
+    known = _COMPARED.setdefault(tokenizer, {})
     if key not in known:
-        known[key] = _compare_tokens(bundle, *question)
-    return known[key]
-
-
-def _compare_tokens(
-    bundle: TokenizerBundle,
-    path: str,
-    revision: str | None,
-    trust_remote_code: bool,
-    with_roles: bool,
-    allows_none: bool,
-) -> str | None:
-    try:
-        found = find(path)
-        theirs = tokenizer_of(found, revision, trust_remote_code)
-        template = bundle.template
-        if found.template is not None:
-            processor = bundle.used_processor.of_model(found, revision) if bundle.used_processor else None
-            template = resolve_model_template("auto", found.manifest, theirs, processor, bundle.has_images)
-    except ModelError as error:
-        return f"has no tokenizer to compare with the policy's ({error})"
-    digests = {tokenizer_digest(each, with_pad=False, with_roles=with_roles) for each in (theirs, bundle.tokenizer)}
-    if len(digests) > 1:
+        try:
+            known[key] = _template_if_same_tokens(bundle, *question)
+        except ModelError as error:
+            return f"has no tokenizer to compare with the policy's ({error})"
+    template = known[key]
+    if template is None:
         return "has a different tokenizer from the policy"
     if template.jinja != bundle.template.jinja and not (
         allows_none and differ_by_rows(template.name, bundle.template.name)
@@ -134,9 +118,23 @@ def _compare_tokens(
         ours = bundle.template.name
         return (
             f"was trained with the template {template.name}, but the policy uses {ours}; train it again with"
-            f" `rlhf {found.manifest.get('stage')} data.template={ours}`"
+            f" `rlhf {find(path).manifest.get('stage')} data.template={ours}`"
         )
     return image_mismatch(bundle, path, revision)
+
+
+def _template_if_same_tokens(
+    bundle: TokenizerBundle, path: str, revision: str | None, trust_remote_code: bool, with_roles: bool
+) -> Template | None:
+    """Return a model's template, or None if its tokenizer differs from the policy's. Raises ModelError."""
+    found = find(path)
+    theirs = tokenizer_of(found, revision, trust_remote_code)
+    template = bundle.template
+    if found.template is not None:
+        processor = bundle.used_processor.of_model(found, revision) if bundle.used_processor else None
+        template = resolve_model_template("auto", found.manifest, theirs, processor, bundle.has_images)
+    digests = {tokenizer_digest(each, with_pad=False, with_roles=with_roles) for each in (theirs, bundle.tokenizer)}
+    return template if len(digests) == 1 else None
 
 
 class CriticSource(NamedTuple):
