@@ -135,6 +135,11 @@ def test_a_bad_weight_is_a_bad_row(prepare, weight):
         prepare("dpo", [pairs([1])[0] | {"ratio": weight}], columns={"weight": "ratio"})
 
 
+def test_weighted_rows_that_are_all_held_out_leave_nothing_to_train_on(prepare):
+    with pytest.raises(DataError, match="nothing is left to train on"):
+        prepare("dpo", [pairs([1])[0] | {"ratio": 1}], columns={"weight": "ratio"}, validation_split_percentage=50)
+
+
 def test_other_stages_pass_a_mapped_weight_on_as_a_column(prepare):
     lines = []
     assert not list(schema.PromptDataConfig(path="a", columns={"weight": "ratio"}).check())

@@ -279,7 +279,7 @@ def load_tokens(
         raise nothing_left("nothing is left to train on", info["train"], data)
     end = int(np.searchsorted(columns["row_numbers"], info["train_rows"]))
     train = part_of(columns, 0, end, data.weights)
-    if WEIGHT in columns:
+    if WEIGHT in columns and end:
         train = _with_row_weights(train, np.array(columns[WEIGHT][:end]), data.columns[WEIGHT], report)
     if not train.repeats.sum():
         raise nothing_left("nothing is left to train on", info["train"], data)
