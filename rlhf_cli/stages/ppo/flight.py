@@ -24,7 +24,7 @@ from rlhf_cli.training.rl.generation import SampleGenerator, deal_requests, resp
 
 IN_FLIGHT = "in_flight"  # its directory in a checkpoint
 FILE = "responses.json"
-TOKENS_FILE = "tokens.safetensors"
+TOKENS_FILE = "tokens"  # without a suffix, since the *.safetensors of a checkpoint identify its weights
 FORMAT = 2
 BYTES_PER_TOKEN = 24  # in these files: the ID, the log-probability, the version and the text
 

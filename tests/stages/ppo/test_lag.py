@@ -15,6 +15,7 @@ from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.stages.ppo import dry_run, lag_advice, metrics
 from rlhf_cli.stages.ppo.flight import Flight
+from rlhf_cli.store.runs.input_files import Input, files_of
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, function, lines, rows
 from tests.support.stage_cases import write_rows
@@ -48,6 +49,15 @@ def trained(run_dir, *columns):
 def in_flight(run_dir):
     newest = max(run_dir.glob("checkpoints/step_*"))
     return json.loads((newest / "in_flight" / "responses.json").read_text())["responses"]
+
+
+def test_tokens_in_flight_do_not_identify_a_checkpoints_weights(tmp_path):
+    """They are equal in all finished runs, and change when a step is saved again."""
+    folder = tmp_path / "step_00000001" / "in_flight"
+    folder.mkdir(parents=True)
+    Flight(mock.MagicMock(), mock.MagicMock()).checkpoint_part().write(folder)
+    assert any(folder.iterdir())
+    assert files_of(Input("model.path", "checkpoints", str(tmp_path))) == {}
 
 
 def test_with_fixed_weights_lag_changes_only_the_decode_steps(ppo, tmp_path):
