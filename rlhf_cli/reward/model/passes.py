@@ -73,4 +73,6 @@ def plan_passes(
     longest = lengths[[group[0] for group in groups]]
     flat = np.array([flat_length(inputs, group, image_token) for group in groups]) if shared else None
     (passes,) = split_responses(np.arange(len(groups)), counts, longest, 1, budget, flat, min_passes)
+    if flat is not None:  # so that the ranks make their large passes at the same time
+        passes.sort(key=lambda numbers: -flat[numbers].sum())
     return [[groups[number] for number in numbers] for numbers in passes if numbers]
