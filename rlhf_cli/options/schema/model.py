@@ -126,8 +126,8 @@ class LoadedModelConfig(ReadModelConfig):
     )
     compile: bool | None = opt(
         None,
-        "fuse norms, gated activations, RoPE and the softmax with torch.compile, after checking them against the plain"
-        " code; null = on with a GPU, off on a CPU",
+        "fuse norms, gated activations, RoPE, the softmax and sampling with torch.compile, after checking them against"
+        " the plain code; null = on with a GPU, off on a CPU",
         before=False,
         affects_result=False,
     )

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.distributed.compiled.probe import compile_model
+from rlhf_cli.distributed.compiled.probe import compile_model, compile_sampling
 from rlhf_cli.ops.kl import MIN_RESPONSES
 from rlhf_cli.options.schema import RewardMaximizingConfig
 from rlhf_cli.training.rl.forward import (
@@ -138,6 +138,8 @@ def _compile(models: Models) -> None:
     run.update_manifest(compiled=is_compiled)
     if not is_compiled:
         return
+    if models.engine_name == "own":
+        compile_sampling(models.policy.unhooked, run.ranks.device)
     if models.critic is not None:
         compile_one(models.critic.module, models.critic.forward, name="critic")
     with models.reference.gathered() as call:
