@@ -11,7 +11,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from rlhf_cli.data.prepare.text import parsed_rows
+from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import RankedRow
 from rlhf_cli.distributed.ranks import Ranks
