@@ -6,6 +6,7 @@ import json
 import os
 import signal
 from multiprocessing import active_children
+from types import SimpleNamespace
 
 import pytest
 
@@ -27,6 +28,7 @@ NO_SYSTEM = Template(
 ROWS = [{"prompt": f"question {number}", "response": "yes " * (number % 30)} for number in range(200)]
 ROWS[50] |= {"system": "rejected in a worker"}
 ROWS[53] |= {"response": None}
+PAIRS = [{"prompt": f"question {number}", "chosen": "yes", "rejected": "no"} for number in range(60)]
 
 
 @pytest.fixture
@@ -73,8 +75,7 @@ def test_the_main_process_parses_only_the_first_row_of_each_worker_and_the_bad_o
 
 
 def test_a_reward_model_parses_its_rows_once(tmp_path, parsed_places):
-    pairs = [{"prompt": f"question {number}", "chosen": "yes", "rejected": "no"} for number in range(60)]
-    data = ComparisonDataConfig(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, pairs))
+    data = ComparisonDataConfig(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, PAIRS))
     assert len(comparisons.prepare_comparisons(data, TOKENIZER, "digest", NO_SYSTEM, str).eval) == 12
     assert [line for line in parsed_places if line > 1] == list(range(2, 61))
 
@@ -110,6 +111,14 @@ def test_progress_names_the_total(prepare, monkeypatch):
     lines = []
     prepare(1, lines.append, on_bad_row="skip")
     assert "tokenizing: 7 of 200 rows" in lines[0]
+
+
+def test_progress_does_not_count_the_pass_that_chooses_the_split(tmp_path, parsed_places, monkeypatch):
+    monkeypatch.setattr(parallel, "time", SimpleNamespace(monotonic=lambda: len(parsed_places)))
+    data = ComparisonDataConfig(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, PAIRS))
+    lines = []
+    comparisons.prepare_comparisons(data, TOKENIZER, "digest", NO_SYSTEM, lines.append)
+    assert not any("rows/s" in line for line in lines)
 
 
 def test_chunks_go_to_other_processes_a_few_at_a_time(monkeypatch):

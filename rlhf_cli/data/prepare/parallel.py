@@ -188,7 +188,7 @@ class RowProgress:
         self._limit = limit
         self._report = report
         self._done = 0
-        self._started = time.monotonic()
+        self._started: float | None = None
         self._due = FIRST_REPORT_SECONDS
 
     @cached_property
@@ -199,6 +199,8 @@ class RowProgress:
         return min(sum(filter(None, counts)), self._limit or sys.maxsize)
 
     def advance(self, count: int) -> None:
+        if self._started is None:  # a whole pass to choose the split may precede the first rows
+            self._started = time.monotonic()
         self._done += count
         seconds = time.monotonic() - self._started
         if seconds < self._due or not count:
