@@ -130,7 +130,7 @@ def prepare_comparisons(
             data, [*sources, *eval_sources], encoder, template, report, purpose, score_token=score_token
         )
         examples = both_sides(
-            _split_examples(data, sources, first, spellings, held_out, tokenization.encode, folder),
+            _split_examples(data, sources, first, spellings, held_out, tokenization.encode, folder.parent),
             comparison_examples(data, eval_sources, first, spellings),
         )
         templated = getattr(first, "prompt", None) is not None

@@ -13,7 +13,10 @@ from rlhf_cli.data.prepare.examples import Example
 
 @contextmanager
 def spooled(examples: Iterator[Example], folder: Path | None) -> Iterator[Callable[[], Iterator[Example]]]:
-    """Write all examples to an unnamed file in `folder`, and yield a function that starts one pass at a time."""
+    """Write all examples to an unnamed file in `folder`, and yield a function that starts one pass at a time.
+
+    `folder` must not be a cache entry: NFS and FUSE list such a file until some time after it is closed.
+    """
     sources = []
     with TemporaryFile(dir=folder) as file:
         for example in examples:
