@@ -27,15 +27,7 @@ import torch
 from safetensors import SafetensorError
 from xxhash import xxh3_128
 
-from rlhf_cli.common.files import (
-    check_space,
-    digest_file,
-    digest_files,
-    follow_umask,
-    put_in_place,
-    sync,
-    write_json,
-)
+from rlhf_cli.common.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
 from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.ranks import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError, RunFailed

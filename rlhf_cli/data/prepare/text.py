@@ -23,13 +23,7 @@ from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import refuse_misreadings, skip_reason, to_training, unread_prompt
 from rlhf_cli.data.prepare import cache, images
 from rlhf_cli.data.prepare.cache import Columns, append_columns, load_entry, new_entry
-from rlhf_cli.data.prepare.examples import (
-    Example,
-    both_sides,
-    eval_count,
-    shown,
-    weight_column,
-)
+from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, shown, weight_column
 from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.parallel import Encode, Tokenization, exceeds
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
