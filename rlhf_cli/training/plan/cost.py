@@ -143,9 +143,9 @@ def sampling_seconds(size: ModelSize, config: RlConfig, num_tokens: float) -> fl
     return CACHE_BYTE * num_bytes * size.vocab_size * num_tokens
 
 
-def host_seconds(stage: str, num_responses: float, length: float) -> float:
+def host_seconds(config: RlConfig, num_responses: float, length: float) -> float:
     """Estimate how long the GPUs wait for the host's work on the responses of all ranks, which have `length` tokens."""
-    per_response = HOST_RAFT / 8192 if stage == "raft" else HOST_PPO / 1024
+    per_response = HOST_RAFT / 8192 if config.iterations.selects else HOST_PPO / 1024
     per_token = (HOST_GRPO - HOST_PPO) / 1024 / (4100 - 430)
     return num_responses * (per_response + per_token * (length - 430))
 

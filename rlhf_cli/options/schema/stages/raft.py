@@ -182,7 +182,9 @@ class RaftConfig(RewardMaximizingConfig):
     @property
     def iterations(self) -> IterationPlan:
         raft = self.raft
-        return IterationPlan(raft.num_iterations, raft.num_samples, self.steps_per_iteration, raft.samples_per_prompt)
+        return IterationPlan(
+            raft.num_iterations, raft.num_samples, self.steps_per_iteration, raft.samples_per_prompt, selects=True
+        )
 
     @property
     def steps_per_iteration(self) -> int:

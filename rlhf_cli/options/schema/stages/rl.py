@@ -138,6 +138,7 @@ class IterationPlan(NamedTuple):
         group_size: Responses to each prompt.
         lag: Later iterations whose responses are generated alongside.
         is_generated: False if the responses come from the data.
+        selects: Only the best responses are trained on.
     """
 
     num_iterations: int
@@ -146,6 +147,7 @@ class IterationPlan(NamedTuple):
     group_size: int = 1
     lag: int = 0
     is_generated: bool = True
+    selects: bool = False
 
 
 class ModelPlan(NamedTuple):

@@ -197,7 +197,7 @@ class RlWorkload:
             response += cost.CACHE_BYTE * num_bytes * num_tokens
         step = config.batch.rows_per_step * trained * cost.attention_passes(config)
         device = (plan.num_steps * step + plan.num_responses * response) / self.world_size
-        return device + cost.host_seconds(config.stage, plan.num_responses, num_tokens)
+        return device + cost.host_seconds(config, plan.num_responses, num_tokens)
 
     def pass_options(self, config: RlConfig, unset: frozenset[str], on_cpu: bool) -> Overrides:
         train = config.train
