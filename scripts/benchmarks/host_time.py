@@ -52,7 +52,7 @@ MATH = (
     "generation.vllm.offload_trainer=false",
 )
 RECIPES = {
-    "raft": Recipe("raft.batch_size", 450, 4898, 1, CHAT),
+    "raft": Recipe("raft.batch_size", 450, 4898, 3, CHAT),
     "ppo": Recipe("ppo.rollout_batch_size", 450, 23906, 3, CHAT),
     "grpo": Recipe("ppo.rollout_batch_size", 4400, 9314, 2, MATH),
 }
