@@ -44,9 +44,9 @@ ATTENTION_BACKWARD = 2.5  # times the forward pass
 FUSED_SAMPLING = 24
 PLAIN_SAMPLING = 204
 VLLM_SAMPLING = 56
-# Assumed host seconds in an iteration of each 8B recipe on 8 ranks; compare scripts/benchmarks/host_time.py.
-HOST_PPO = 1.7  # 1,024 responses of 430 tokens
-HOST_RAFT = 7.3  # 8,192 such responses
+# Host seconds in an iteration of each 8B recipe on 8 ranks, from scripts/benchmarks/host_time.py on a 2 GHz Xeon.
+HOST_PPO = 2.3  # 1,024 responses of 430 tokens
+HOST_RAFT = 9.0  # 8,192 such responses
 HOST_GRPO = 3.8  # 1,024 responses of 4,100 tokens
 # On a CPU, REDUCE and BLOCK in units of TOKEN.
 CPU_REDUCE = 48
