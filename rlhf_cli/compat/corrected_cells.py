@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from rlhf_cli.compat.cell_booleans import needs_plain_booleans
-from rlhf_cli.compat.cell_uses import had_plain_booleans
-from rlhf_cli.compat.cells import CELLS
+from rlhf_cli.common.user_code.cell_booleans import needs_plain_booleans
+from rlhf_cli.common.user_code.cell_uses import had_plain_booleans
+from rlhf_cli.common.user_code.cells import CELLS
 from rlhf_cli.data.rows import original_row
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.rewards import Rewards

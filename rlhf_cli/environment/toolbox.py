@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from transformers.utils.chat_template_utils import get_json_schema
 
 from rlhf_cli.common.user_code import code_of, describe_error
-from rlhf_cli.compat.cells import CELLS
+from rlhf_cli.common.user_code.cells import CELLS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare.prompts import ToolsOfRow
 from rlhf_cli.data.rows import original_row

@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.common.children import protect_only_this_process, signals_blocked
 from rlhf_cli.common.user_code import code_of, describe_error
+from rlhf_cli.common.user_code.cell_uses import row_for
+from rlhf_cli.common.user_code.cells import CELLS, map_cells, tagged, take_conflicts
 from rlhf_cli.common.user_code.pinned import pin
-from rlhf_cli.compat.cell_uses import row_for
-from rlhf_cli.compat.cells import CELLS, map_cells, tagged, take_conflicts
 from rlhf_cli.environment.definitions import Tool, load_factories, load_functions, method_names
 
 if TYPE_CHECKING:

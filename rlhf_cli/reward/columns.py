@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rlhf_cli.compat.cells import CELLS, Cell
+from rlhf_cli.common.user_code.cells import CELLS, Cell
 from rlhf_cli.data.parse.fields import ALIASES, find_column
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.media_mentions import IGNORED_PREFIX

@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from rlhf_cli.common.files import write_json, write_rows
-from rlhf_cli.compat.cells import CELLS, make_cell
+from rlhf_cli.common.user_code.cells import CELLS, make_cell
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import PromptDataConfig, RewardConfig, SourceConfig, build

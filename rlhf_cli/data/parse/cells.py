@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.cells import CELLS, scalar_of
+from rlhf_cli.common.user_code.cells import CELLS, scalar_of
 from rlhf_cli.data import rows
 from rlhf_cli.data.parse.fields import ALIASES, SPREADSHEET_ERRORS, find_column
 from rlhf_cli.data.parse.literals import parse_literal

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.compat.cells import CELLS
+from rlhf_cli.common.user_code.cells import CELLS
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images, digest_of

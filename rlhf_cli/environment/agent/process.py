@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.user_code import code_of, describe_error, import_afresh
-from rlhf_cli.compat.cell_uses import row_for
-from rlhf_cli.compat.cells import take_conflicts
+from rlhf_cli.common.user_code.cell_uses import row_for
+from rlhf_cli.common.user_code.cells import take_conflicts
 from rlhf_cli.environment.agent.endpoint import HOST, Endpoint, Exchange, server_config
 from rlhf_cli.environment.agent.parameters import Json
 from rlhf_cli.environment.agent.warm_up import warm_up

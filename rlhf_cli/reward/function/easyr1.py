@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rlhf_cli.compat.cells import map_cells
+from rlhf_cli.common.user_code.cells import map_cells
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.columns import find_reference
 from rlhf_cli.reward.function.arguments import completion_ids, ground_truth

@@ -15,9 +15,8 @@ import torch
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
+from rlhf_cli.common.user_code.cells import as_value, map_cells
 from rlhf_cli.common.user_code.pinned import read_source
-from rlhf_cli.compat.cell_calls import CellCaller
-from rlhf_cli.compat.cells import as_value, map_cells
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
 from rlhf_cli.distributed.ranks import out_of_memory
@@ -37,6 +36,7 @@ from rlhf_cli.reward.columns import (
 )
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.function import arguments, conventions, easyr1
+from rlhf_cli.reward.function.cell_calls import CellCaller
 from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VERL_BATCH_ARGUMENTS, Convention
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments

@@ -21,10 +21,10 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
+from rlhf_cli.common.user_code.cell_flow import CELL, READER, ROW, TEXT, Flow, Function, callee_and_args
+from rlhf_cli.common.user_code.cells import Cell
 from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.common.user_code.pinned import read_source
-from rlhf_cli.compat.cell_flow import CELL, READER, ROW, TEXT, Flow, Function, callee_and_args
-from rlhf_cli.compat.cells import Cell
 
 # Array libraries would take a mask of cells for indices, and json.dumps would write 1 for true.
 TYPE_READERS = {"numpy", "torch", "pandas", "dumps"}

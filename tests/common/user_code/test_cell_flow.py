@@ -4,8 +4,8 @@ import runpy
 
 import pytest
 
-from rlhf_cli.compat.cell_uses import row_for
-from rlhf_cli.compat.cells import CELLS
+from rlhf_cli.common.user_code.cell_uses import row_for
+from rlhf_cli.common.user_code.cells import CELLS
 from rlhf_cli.compat.corrected_cells import has_corrected_booleans
 from rlhf_cli.data.rows import RowColumns
 from rlhf_cli.options.schema import SourceConfig

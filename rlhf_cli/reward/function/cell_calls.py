@@ -1,4 +1,4 @@
-"""Call a reward function with the cells of a table as both text and values; see `compat/cells.py`."""
+"""Call a reward function with the cells of a table as both text and values; see `common/user_code/cells.py`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from types import CodeType
 from typing import Any
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.cell_booleans import boolean_for
-from rlhf_cli.compat.cell_uses import adapt_math_verify
-from rlhf_cli.compat.cells import (
+from rlhf_cli.common.user_code.cell_booleans import boolean_for
+from rlhf_cli.common.user_code.cell_uses import adapt_math_verify
+from rlhf_cli.common.user_code.cells import (
     CELLS,
     BooleanCell,
     Cell,

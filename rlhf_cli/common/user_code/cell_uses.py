@@ -13,10 +13,10 @@ from types import CodeType
 from typing import Any
 
 from rlhf_cli.common.user_code import code_of
+from rlhf_cli.common.user_code.cell_booleans import TYPE_READERS, Use, boolean_for
+from rlhf_cli.common.user_code.cells import CELLS, BooleanCell, Cell, with_cells
 from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.common.user_code.pinned import read_source
-from rlhf_cli.compat.cell_booleans import TYPE_READERS, Use, boolean_for
-from rlhf_cli.compat.cells import CELLS, BooleanCell, Cell, with_cells
 
 
 def row_for(function: Any, row: dict[str, Any]) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 import pytest
 import yaml
 
-from rlhf_cli.compat.cells import Cell
+from rlhf_cli.common.user_code.cells import Cell
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import SourceConfig
