@@ -20,7 +20,6 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from rlhf_cli.common.files import check_space, digest_tree
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.reward_formats import with_trained_format
 from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.trained_format import TRAINED_ON
@@ -45,6 +44,7 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.metrics import private_memory_gb
+from rlhf_cli.reward.model.old_formats import with_trained_format
 from rlhf_cli.store.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model, missing_folder
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of

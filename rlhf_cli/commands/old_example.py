@@ -1,6 +1,6 @@
 """The functions that examples/overoptimization imported in releases 0.5.0 to 0.7.0, from modules that lack them now.
 
-moved.py gives this module for `report.gains` and `rl.evaluation.gain_limit`.
+compat/moved.py gives this module for `report.gains` and `rl.evaluation.gain_limit`.
 """
 
 from __future__ import annotations
