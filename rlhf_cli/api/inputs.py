@@ -25,8 +25,8 @@ from rlhf_cli.config.checks import DATA_KEYS
 from rlhf_cli.errors import ConfigError, Problem, require_local
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import item_class, split_function, takes_function
-from rlhf_cli.store.runs.directory import default_run_dir
-from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.runs.directory import default_run_dir
+from rlhf_cli.runs.stored_run import StoredRun
 
 # Sets an option to a function in a file, given the file and the function's name.
 Setter = Callable[[str, str], None]

@@ -11,10 +11,10 @@ from rlhf_cli.commands.report.runs import find_runs
 from rlhf_cli.commands.status import format_size
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, DataError, RlhfError, message
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.cleaning import Cleaner, Verdict
 from rlhf_cli.store.layout import CHECKPOINTS, REPLACED
 from rlhf_cli.store.needed import shown
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import current_place
 
 DESCRIPTION = """List the checkpoints of finished runs, and the weights of set-aside runs whose replacement is finished.

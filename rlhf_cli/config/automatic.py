@@ -21,8 +21,8 @@ from rlhf_cli.options.automatic.table import composed_inputs, composed_options
 from rlhf_cli.options.schema import STAGES, to_dict
 from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.options import Unset, collect
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 
 def choose(origin: Origin, merged: Merged, parent: Path | None) -> tuple[dict[str, Any], Chosen]:

@@ -24,12 +24,12 @@ from rlhf_cli.options.automatic.block import repeated_values
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.options.schema.options import AUTO, Unset, known_length
 from rlhf_cli.options.schema.reward import RlRewardConfig
+from rlhf_cli.runs.checkpoint_models import prepare_checkpoint, prepare_checkpoints
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store import artifacts
 from rlhf_cli.store.artifacts import Artifact
 from rlhf_cli.store.layout import is_checkpoint, is_run
 from rlhf_cli.store.policies import checkpoints_of
-from rlhf_cli.store.runs.checkpoint_models import prepare_checkpoint, prepare_checkpoints
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
 CONTINUE_FROM = "ppo.continue_from"

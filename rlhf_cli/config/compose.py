@@ -35,8 +35,8 @@ from rlhf_cli.options.automatic.table import composed_options
 from rlhf_cli.options.schema import STAGES, RlConfig, to_dict
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.upgrade import reset_unread
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.policies import with_sweep_runs
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 
 class Composed(NamedTuple):

@@ -18,8 +18,8 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import DeepspeedConfig, StageInfo, flatten
 from rlhf_cli.options.schema.options import nested
 from rlhf_cli.options.schema.sections import mapping
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.artifacts import near
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 SECTION = "deepspeed"
 OPTION = "deepspeed.json"

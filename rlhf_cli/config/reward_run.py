@@ -11,8 +11,8 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import STAGES, to_dict
 from rlhf_cli.options.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.options.schema.options import AUTO, collect, known_length
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import with_derived_values
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 
 def with_reward_of_run(merged: Merged) -> tuple[Merged, list[Problem]]:

@@ -1,7 +1,7 @@
 """The layer of a stored run, which fills in whatever a later command leaves unset.
 
 Defaults, groups and shipped recipes change between releases, so a resumed run takes its values from its config.yaml.
-Only what the user sets is compared with them (`store/runs/differences.py`).
+Only what the user sets is compared with them (`runs/differences.py`).
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from rlhf_cli.options.schema.edits import option_in, value_at
 from rlhf_cli.options.schema.effects import neutral_options
 from rlhf_cli.options.schema.options import is_unset
 from rlhf_cli.options.schema.upgrade import contains, reset_unread
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import RUN_CONFIG
 from rlhf_cli.store.manifest import has_result
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import other_lengths
 
 # These describe one start of a run (where, on which nodes, what it uploads), and are never taken from an earlier one.

@@ -30,14 +30,14 @@ from rlhf_cli.launch.resume_command import has_timed_run_dir, resuming_overrides
 from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema import LaunchConfig
+from rlhf_cli.runs.directory import acquire, default_run_dir, freeze, refusal, restore, set_aside, writing_to
+from rlhf_cli.runs.manifest import notice_handler
+from rlhf_cli.runs.plan import OutdatedRun, StartPlan, Step, plan_start
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import MANIFEST, RUN_CONFIG
 from rlhf_cli.store.live import heartbeat
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.directory import acquire, default_run_dir, freeze, refusal, restore, set_aside, writing_to
-from rlhf_cli.store.runs.manifest import notice_handler
-from rlhf_cli.store.runs.plan import OutdatedRun, StartPlan, Step, plan_start
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import next_aside_path
 
 Plan = StartPlan[Composed]

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from rlhf_cli.common import notices
+from rlhf_cli.runs.manifest import notice_handler
 from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX, unnamed_checkpoints
-from rlhf_cli.store.runs.manifest import notice_handler
 
 
 def report_late_failure(run_dir: Path, failure: str, show: Callable[[str], None]) -> None:

@@ -16,8 +16,8 @@ from rlhf_cli.options.schema import MergeLoraConfig, to_dict
 from rlhf_cli.reporting.closing import show_closing
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card
+from rlhf_cli.runs import manifest
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.merge import describe, find_inputs, load_base_with_adapter, parent_entry, write_merged_model
 from rlhf_cli.training.run.commands import next_commands
 

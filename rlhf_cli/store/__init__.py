@@ -1,4 +1,4 @@
-"""Runs on disk: their layout, manifest, status and inputs, whether a command resumes one, and what may be deleted.
+"""Runs on disk: their layout, manifest and status, and what may be deleted.
 
-It also tells which model or adapter is at a path, and never imports torch. Start at runs/stored_run.py and layout.py.
+It also tells which model or adapter is at a path, and never imports torch. Start at layout.py.
 """

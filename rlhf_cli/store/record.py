@@ -36,7 +36,7 @@ class Manifest(TypedDict, total=False):
     base_digest: str | None
     parents: list[dict[str, Any]]
     inputs: dict[str, str]  # digests by path
-    made_from: dict[str, Any]  # see store/runs/input_files.py; absent up to release 0.4.0
+    made_from: dict[str, Any]  # see runs/input_files.py; absent up to release 0.4.0
     input_runs: dict[str, str]  # by option: `started` of the run that made the input
     records_imports: bool
     commits: dict[str, Any]

@@ -36,12 +36,12 @@ from rlhf_cli.options.automatic.resolver import Record, Resolver
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import STAGES, DeepspeedConfig, from_file
 from rlhf_cli.reporting.model_card import write_model_card
+from rlhf_cli.runs.input_files import RecordedInput, as_entry
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.input_files import RecordedInput, as_entry
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.training.rl.models import AVERAGE, POLICY
 from rlhf_cli.training.run.automatic import apply_phase, start_facts
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_tokenizer_bundle, pretrained_tokenizer_bundle

@@ -11,9 +11,9 @@ from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
-from rlhf_cli.store.runs import manifest
-from rlhf_cli.store.runs.directory import freeze
-from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.runs import manifest
+from rlhf_cli.runs.directory import freeze
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.training.run.partial import open_unfinished
 from rlhf_cli.training.run.session import Run
 

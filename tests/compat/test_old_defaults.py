@@ -16,7 +16,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.upgrade import upgraded
-from rlhf_cli.store.runs.plan import Step
+from rlhf_cli.runs.plan import Step
 from tests.releases import FOLDER
 from tests.support.run_files import write_manifest
 from tests.support.stored_runs import accepted_plan, take_directory

@@ -28,9 +28,9 @@ from rlhf_cli.reporting.analysis.findings import read_findings
 from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses, training_files
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.training.run.data.record import load_on_all_ranks
 from rlhf_cli.training.run.session import Run
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack

@@ -11,9 +11,9 @@ from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import _announce, plan_for
+from rlhf_cli.runs.directory import freeze
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import update_manifest
-from rlhf_cli.store.runs.directory import freeze
-from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.releases import read_json, unpack
 from tests.support.stored_runs import accepted_plan
 

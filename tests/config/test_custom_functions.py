@@ -11,7 +11,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import CheckpointError, ConfigError
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.reporting.plots import make_charts
-from rlhf_cli.store.runs import manifest
+from rlhf_cli.runs import manifest
 from rlhf_cli.training.plan.rl.sources import reference_placement
 from rlhf_cli.training.run.commands import command_name
 from tests.support.report_cases import make_run

@@ -9,7 +9,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.store.runs.directory import freeze
+from rlhf_cli.runs.directory import freeze
 from tests.support.run_files import write_manifest
 
 INPUTS = ["model.path=org/name", "reward.sources=[{type: math}]"]

@@ -22,9 +22,9 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, length_options, neutral_options
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.runs.directory import default_run_dir
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.directory import default_run_dir
 from tests.support import ROOT
 from tests.support.run_files import write_choices, write_config
 from tests.support.stored_runs import accepted_plan, take_directory

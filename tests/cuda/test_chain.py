@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support.null_cuda.node import Node
 from tests.support.null_runs import environment_of, events, fallbacks, logged, run, write_model
 from tests.support.same_runs import timeless

@@ -23,8 +23,8 @@ from rlhf_cli.data.rows import Message
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.function.arguments import rendered_prompt_and_query
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.runs import manifest
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs import manifest
 from tests.support import rl_cases, stage_cases
 from tests.support.ppo_models import write_policy_run
 

@@ -23,7 +23,7 @@ from rlhf_cli.models.classes import classifier_name
 from rlhf_cli.models.load import meta_model, read_config
 from rlhf_cli.models.lora.adapter import adapter_size
 from rlhf_cli.options.schema import LoraConfig
-from rlhf_cli.store.runs.directory import freeze
+from rlhf_cli.runs.directory import freeze
 from tests.support import simulated_gpu
 from tests.support.families import FAMILIES, NOT_PACKED, family_config
 from tests.support.family_runs import (

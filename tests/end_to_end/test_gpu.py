@@ -29,7 +29,7 @@ from rlhf_cli.reporting import metrics as flops
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.store.runs.directory import freeze
+from rlhf_cli.runs.directory import freeze
 from tests.support import ROOT, simulated_gpu
 from tests.support.image_runs import Runs as ImageRuns
 from tests.support.ranks import fork_context

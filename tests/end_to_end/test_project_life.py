@@ -25,9 +25,9 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.reward import open_reward
+from rlhf_cli.runs.checkpoint_models import prepare_checkpoint
 from rlhf_cli.store.artifacts import find, find_readable
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.checkpoint_models import prepare_checkpoint
 from tests.releases import RELEASES, read_json, rewind, unpack
 from tests.support.stored_runs import accepted_plan
 

@@ -30,10 +30,10 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import to_dict
 from rlhf_cli.options.schema.options import filled
+from rlhf_cli.runs import manifest
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs import manifest
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.training.run.partial import open_unfinished
 from rlhf_cli.training.run.session import Run
 from tests.releases import RELEASES, read_json, unpack

@@ -12,8 +12,8 @@ from rlhf_cli.data.rows import Message
 from rlhf_cli.launch.job import request_problems
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.runs.checkpoint_models import prepare_checkpoint
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.checkpoint_models import prepare_checkpoint
 from rlhf_cli.training.plan.rl.sources import find_critic
 from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
 from tests.support.family_runs import run_words
@@ -38,7 +38,7 @@ AS_0_8 = f"{__name__}:run_without_a_format"
 
 def run_without_a_format(ranks, **arguments):
     with (
-        mock.patch("rlhf_cli.store.runs.manifest.__version__", "0.8.0"),
+        mock.patch("rlhf_cli.runs.manifest.__version__", "0.8.0"),
         mock.patch("rlhf_cli.training.run.data.inputs.TokenizerBundle.as_applied", lambda self, *_: self),
     ):
         run_words(ranks, **arguments)

@@ -18,13 +18,13 @@ from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.reporting.tables import comparison, in_parts
+from rlhf_cli.runs import checkpoint_models as checkpoints
+from rlhf_cli.runs.plan import OutdatedRun
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import summarise, to_rows
 from rlhf_cli.stages.evaluate.stage import record_scores
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.store.policies import origin_of, with_checkpoints
-from rlhf_cli.store.runs import checkpoint_models as checkpoints
-from rlhf_cli.store.runs.plan import OutdatedRun
 from rlhf_cli.training.rl.evaluation.record import apply_floor
 from tests.support.report_cases import make_run
 from tests.support.rl_cases import Runs, function, rows

@@ -26,9 +26,9 @@ from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.runs import manifest
 from rlhf_cli.stages.sft import LanguageModelObjective
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.run.model.writer import ModelWriter
 from rlhf_cli.training.run.saving import schedule
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer

@@ -10,9 +10,9 @@ from rlhf_cli.options.automatic.facts import WIDTH
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from rlhf_cli.options.schema.effects import neutral_options
+from rlhf_cli.runs.plan import Step
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import update_manifest
-from rlhf_cli.store.runs.plan import Step
-from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support.automatic import resolved
 from tests.support.stored_runs import take_directory
 

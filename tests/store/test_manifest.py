@@ -17,9 +17,9 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict
 from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.reporting.metrics import MetricsLog
-from rlhf_cli.store.runs import manifest
-from rlhf_cli.store.runs.comparison import require_resumable
-from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.runs import manifest
+from rlhf_cli.runs.comparison import require_resumable
+from rlhf_cli.runs.stored_run import StoredRun
 from tests.support.reward_models import write_run
 
 

@@ -16,7 +16,7 @@ from rlhf_cli.options.automatic.block import as_typed
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.effects import neutral_options
 from rlhf_cli.options.schema.options import Unset, fixed_choices
-from rlhf_cli.store.runs.plan import Step
+from rlhf_cli.runs.plan import Step
 from tests.support.family_runs import FamilyRuns
 from tests.support.stored_runs import force_status
 

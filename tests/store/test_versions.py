@@ -13,9 +13,9 @@ from rlhf_cli.commands.chain.check import check_chain
 from rlhf_cli.common.files import write_json
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job
+from rlhf_cli.runs.plan import OutdatedRun
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest
-from rlhf_cli.store.runs.plan import OutdatedRun
 from rlhf_cli.store.versions import set_aside_versions
 from tests.support.stand_in_project import FAILURES, KILLS, Failed, load, stand_in_project
 

@@ -19,7 +19,7 @@ from rlhf_cli.ops import compiler
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.store.runs import manifest
+from rlhf_cli.runs import manifest
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.supervised.loop import Loop
 from tests.support.by_pass import recomputing_only_above

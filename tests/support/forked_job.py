@@ -5,7 +5,7 @@ from multiprocessing.connection import wait
 
 from rlhf_cli.distributed import process
 from rlhf_cli.launch import worker
-from rlhf_cli.store.runs.directory import freeze
+from rlhf_cli.runs.directory import freeze
 from tests.support.ranks import fork_context
 from tests.support.stage_cases import compose, quick
 

@@ -86,7 +86,7 @@ def eval_losses(run_dir):
 
 
 def run_as_earlier_release(ranks, **arguments):
-    with mock.patch("rlhf_cli.store.runs.manifest.__version__", "0.6.0"):
+    with mock.patch("rlhf_cli.runs.manifest.__version__", "0.6.0"):
         run_words(ranks, **arguments)
 
 

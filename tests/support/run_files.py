@@ -3,9 +3,9 @@
 import json
 
 from rlhf_cli.common.files import write_json, write_text
+from rlhf_cli.runs.directory import freeze
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import MANIFEST_VERSION
-from rlhf_cli.store.runs.directory import freeze
 
 
 def write_manifest(run_dir, entries):

@@ -28,13 +28,13 @@ from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.rollout.vllm import client as vllm
 from rlhf_cli.rollout.vllm import memory as vllm_memory
 from rlhf_cli.rollout.vllm import weights as vllm_weights
+from rlhf_cli.runs.directory import freeze
 from rlhf_cli.stages import dpo, sft
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo import rollout as ppo_rollout
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
-from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.training.plan import choice, fit
 from rlhf_cli.training.plan.overrides import with_overrides
 from rlhf_cli.training.plan.rl.workload import RlWorkload

@@ -20,12 +20,12 @@ from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.distributed.ranks import Ranks, barrier
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.runs.directory import freeze
 from rlhf_cli.stages import dpo, evaluate, generate, kto, score, sft
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
-from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.training.rl import loop
 from rlhf_cli.training.run import session
 from rlhf_cli.training.supervised import train as trainer

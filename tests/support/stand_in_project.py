@@ -30,11 +30,11 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.automatic.facts import CONTEXT
 from rlhf_cli.options.automatic.resolver import Record
 from rlhf_cli.options.schema import PpoConfig, from_file, to_dict
+from rlhf_cli.runs import checkpoint_models as checkpoints
+from rlhf_cli.runs import manifest, stored_run
+from rlhf_cli.runs.comparison import require_resumable
 from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.store.manifest import finished_manifest, read_manifest, update_manifest
-from rlhf_cli.store.runs import checkpoint_models as checkpoints
-from rlhf_cli.store.runs import manifest, stored_run
-from rlhf_cli.store.runs.comparison import require_resumable
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
 from rlhf_cli.training.run.saving.contents import Output
 from rlhf_cli.training.run.session import Run

@@ -11,9 +11,9 @@ from rlhf_cli.commands.browse.server import Server
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.reporting.analysis.stored import rollout_path
-from rlhf_cli.store.runs.directory import acquire
-from rlhf_cli.store.runs.plan import plan_start
-from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.runs.directory import acquire
+from rlhf_cli.runs.plan import plan_start
+from rlhf_cli.runs.stored_run import StoredRun
 
 
 def row(response, score=0.0, prompt_row=0, **columns):

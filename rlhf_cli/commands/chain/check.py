@@ -17,8 +17,8 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch import job
 from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.options.schema import STAGES, flatten
-from rlhf_cli.store.runs.input_files import named_inputs
-from rlhf_cli.store.runs.plan import Step, plan_start
+from rlhf_cli.runs.input_files import named_inputs
+from rlhf_cli.runs.plan import Step, plan_start
 
 
 class Link(NamedTuple):

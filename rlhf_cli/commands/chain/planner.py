@@ -30,8 +30,8 @@ from rlhf_cli.launch.worker import plan_stage
 from rlhf_cli.options.automatic.composed import planning
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import collect
-from rlhf_cli.store.runs.input_files import named_inputs
-from rlhf_cli.store.runs.inputs import set_path
+from rlhf_cli.runs.input_files import named_inputs
+from rlhf_cli.runs.inputs import set_path
 from rlhf_cli.training.plan.choice import chain_forecasts
 from rlhf_cli.training.plan.disk import chain_uses
 from rlhf_cli.training.run.model.writer import MODEL

@@ -19,7 +19,7 @@ from rlhf_cli.commands.gpu_check.sizes import GIB
 from rlhf_cli.distributed import process
 from rlhf_cli.errors import message
 from rlhf_cli.options.schema.generation import VllmConfig
-from rlhf_cli.store.runs.manifest import PACKAGES
+from rlhf_cli.runs.manifest import PACKAGES
 from rlhf_cli.training.plan.predict import Device
 
 OPTIONAL_PACKAGES = ("triton", "nvidia-nccl-cu12", "nvidia-nccl-cu13", "flash-attn", "bitsandbytes")

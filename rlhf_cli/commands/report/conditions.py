@@ -15,7 +15,7 @@ from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.reward import OWN_MOMENTS, source_labels
 from rlhf_cli.options.schema.source_options import MODELS
-from rlhf_cli.store.runs.input_files import code_digests, recorded_inputs
+from rlhf_cli.runs.input_files import code_digests, recorded_inputs
 
 SAMPLING = (
     "generation.top_k",

@@ -36,8 +36,8 @@ from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses
 from rlhf_cli.reporting.plots import Chart, Curve, Point, as_number
 from rlhf_cli.reporting.tables import short_names
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.locate import find_parent
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 SAME_POLICY_KL = 0.01  # in nats; above it, the reference of an RL run is not its initial policy
 FindRun = Callable[[Path], RunRecord]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.store.runs.inputs import ComparedInput
-from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.runs.inputs import ComparedInput
+from rlhf_cli.runs.stored_run import StoredRun
 
 
 class Outdated:

@@ -27,10 +27,10 @@ from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.reporting.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
 from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 T = TypeVar("T")
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three

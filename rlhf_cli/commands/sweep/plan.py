@@ -18,9 +18,9 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.launch.resume_command import has_timed_run_dir
 from rlhf_cli.options.schema import STAGES, RlConfig
+from rlhf_cli.runs.directory import default_run_dir
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.policies import SWEEP_NAMES, SWEEP_TABLE
-from rlhf_cli.store.runs.directory import default_run_dir
 
 
 class Run(NamedTuple):

@@ -41,13 +41,13 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import AnnotateConfig, AnnotationConfig, SourceConfig, to_dict
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import opinion, short_names
+from rlhf_cli.runs import manifest
 from rlhf_cli.stages.annotate.results import ANNOTATION, write_results
 from rlhf_cli.stages.annotate.server import serve
 from rlhf_cli.stages.annotate.study import ITEMS, Item, ShownResponse, Study, plan
 from rlhf_cli.store.layout import COMPARISONS, JUDGEMENTS
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs import manifest
 from rlhf_cli.store.status import Status
 
 RESULTS_SECONDS = 30.0

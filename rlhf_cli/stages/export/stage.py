@@ -23,6 +23,7 @@ from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportConfig, ExportTargetConfig, to_dict
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card
+from rlhf_cli.runs import manifest
 from rlhf_cli.stages.export import hub
 from rlhf_cli.stages.export.card import write_gguf_card
 from rlhf_cli.stages.export.gguf import (
@@ -39,7 +40,6 @@ from rlhf_cli.stages.export.source import Source, open_source, write_full_model
 from rlhf_cli.stages.export.tokenizer_files import prepare_for_transformers
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.merge import parent_entry
 
 WORK = ".work"

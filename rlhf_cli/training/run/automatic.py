@@ -26,9 +26,9 @@ from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schema.edits import option_in, with_values
 from rlhf_cli.options.schema.options import check
 from rlhf_cli.reward.model.info import inspect_model
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store import artifacts
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.stored_heads import stored_moments
 
 TITLE = "automatic values"

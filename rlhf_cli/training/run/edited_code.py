@@ -13,8 +13,8 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import CheckpointError
+from rlhf_cli.runs.input_files import IMPORTED, recorded_inputs
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.input_files import IMPORTED, recorded_inputs
 
 COPY = "code"  # in a run directory; nothing imports from it
 

@@ -15,10 +15,10 @@ from rlhf_cli.compat.result_keys import earlier_keys, result_keys
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import to_dict
+from rlhf_cli.runs.input_files import code_digests, named_inputs, recorded_inputs
+from rlhf_cli.runs.variables import with_variable_values
 from rlhf_cli.store.layout import PARTS, PARTS_VERSION, PARTS_VERSION_FILE
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.input_files import code_digests, named_inputs, recorded_inputs
-from rlhf_cli.store.runs.variables import with_variable_values
 from rlhf_cli.training.run.session import Run
 
 MADE = "made.json"

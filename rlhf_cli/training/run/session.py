@@ -40,11 +40,11 @@ from rlhf_cli.reporting.metrics import MetricsLog, read_metrics
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.reporting.plots import plot_run, plot_scores
 from rlhf_cli.reporting.tables import summary_rows
+from rlhf_cli.runs import manifest
+from rlhf_cli.runs.comparison import require_resumable
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import PARTS
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs import manifest
-from rlhf_cli.store.runs.comparison import require_resumable
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.training.run.automatic import (
     TITLE,
     apply_phase,

@@ -16,9 +16,9 @@ from rlhf_cli.commands.report.gains import gain_charts
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import find_runs, read_runs
 from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.runs.input_files import as_entry, record_inputs
 from rlhf_cli.stages.score.summary import make_summary
 from rlhf_cli.store.manifest import update_manifest
-from rlhf_cli.store.runs.input_files import as_entry, record_inputs
 from tests.support.report_cases import cells, make_run
 
 PROMPTS = ["a", "b", "c"]

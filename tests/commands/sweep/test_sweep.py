@@ -20,7 +20,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema.bare_paths import with_quoted_paths
 from rlhf_cli.reporting.next_commands import without_next_commands
-from rlhf_cli.store.runs.directory import freeze
+from rlhf_cli.runs.directory import freeze
 from tests.support.run_files import write_manifest
 
 INPUTS = ["model.path=org/name", "data.path=rows.jsonl"]

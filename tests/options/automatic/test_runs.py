@@ -22,8 +22,8 @@ from rlhf_cli.options.automatic.table import RULES
 from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.reporting import metrics
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.runs.plan import plan_start
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.plan import plan_start
 from tests.support.automatic import command_for, rule_id
 from tests.support.ppo_models import write_policy_run, write_reward_run
 from tests.support.rl_cases import function

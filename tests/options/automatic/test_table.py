@@ -181,7 +181,7 @@ def test_only_the_config_layer_reads_defaults_of():
     readers = {
         path.relative_to(package).as_posix() for path in package.rglob("*.py") if reading.search(path.read_text())
     }
-    assert {name for name in readers if not name.startswith(("config/", "compat/", "store/runs/"))} == {
+    assert {name for name in readers if not name.startswith(("config/", "compat/", "runs/"))} == {
         "options/schema/stages/base.py"
     }
 

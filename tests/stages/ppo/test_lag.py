@@ -13,9 +13,9 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.vllm.process import VllmProcess
+from rlhf_cli.runs.input_files import Input, files_of
 from rlhf_cli.stages.ppo import dry_run, lag_advice, metrics
 from rlhf_cli.stages.ppo.flight import Flight
-from rlhf_cli.store.runs.input_files import Input, files_of
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, function, lines, rows
 from tests.support.stage_cases import write_rows

@@ -12,7 +12,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.options.schema.release_rules import BY_RELEASE, ReleaseRules
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout import driver
-from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.training.rl.evaluation.monitor import Monitor
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows

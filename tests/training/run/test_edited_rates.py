@@ -16,9 +16,9 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch.job import plan_for
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.runs.directory import acquire
+from rlhf_cli.runs.plan import Step
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.directory import acquire
-from rlhf_cli.store.runs.plan import Step
 from rlhf_cli.training.finite import check_finite
 from tests.support.rl_cases import Runs
 

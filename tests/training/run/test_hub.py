@@ -22,9 +22,9 @@ from rlhf_cli.models.load import DownloadBar, explain_load_error, load_policy
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import LoraConfig, MergeConfig, ModelConfig, ReadModelConfig, to_dict
+from rlhf_cli.runs import manifest
 from rlhf_cli.stages.evaluate.stage import open_candidates
 from rlhf_cli.store.artifacts import find
-from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.merge import find_inputs
 from rlhf_cli.training.plan.rl.memory import Estimate
 from rlhf_cli.training.run import session

@@ -19,8 +19,8 @@ from rlhf_cli.common.notices import KINDS, MAX_EVENTS, Handler, notify, stored_n
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.reporting.next_commands import without_next_commands
+from rlhf_cli.runs.manifest import notice_handler
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.manifest import notice_handler
 from rlhf_cli.training.supervised.loop import Loop
 from tests.support import ROOT
 from tests.support.notices import record_notices

@@ -18,8 +18,8 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import PpoConfig, to_dict
+from rlhf_cli.runs import manifest
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs import manifest
 from rlhf_cli.training.run.edited_code import read_code
 from rlhf_cli.training.run.partial import source_keys
 

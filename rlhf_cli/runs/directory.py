@@ -22,12 +22,12 @@ from rlhf_cli.options.automatic.rule import is_automatic
 from rlhf_cli.options.schema import STAGES, written
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.effects import length_options
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.bases import unmark_base
 from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, OUT_OF_MEMORY
 from rlhf_cli.store.live import PROGRESS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest, utc_now
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import keep_result, next_aside_path
 
 TRIAL = ".rlhf-trial"

@@ -19,12 +19,7 @@ from rlhf_cli.common.notices import Handler, notify, stored_notices
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.options.schema import STAGES, flatten, public, split_function
 from rlhf_cli.options.schema.upgrade import dated_options
-from rlhf_cli.store.artifacts import Artifact, find
-from rlhf_cli.store.bases import mark_base
-from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_checkpoint, has_iterations
-from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now
-from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.input_files import (
+from rlhf_cli.runs.input_files import (
     IMPORTED,
     RecordedInput,
     as_entry,
@@ -32,7 +27,12 @@ from rlhf_cli.store.runs.input_files import (
     record_inputs,
     recorded_inputs,
 )
-from rlhf_cli.store.runs.variables import variable_digests
+from rlhf_cli.runs.variables import variable_digests
+from rlhf_cli.store.artifacts import Artifact, find
+from rlhf_cli.store.bases import mark_base
+from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_checkpoint, has_iterations
+from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now
+from rlhf_cli.store.record import Manifest
 
 SCHEMA_VERSION = MANIFEST_VERSION
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
@@ -243,7 +243,7 @@ def inputs(config: dict[str, Any], found: list[dict[str, str]]) -> dict[str, str
 def git_commit() -> str | None:
     """The commit of the checkout this package runs from, or None for an installed package, even inside another one's
     checkout."""
-    package = Path(__file__).resolve().parents[2]
+    package = Path(__file__).resolve().parents[1]
     lines = _git(package, "rev-parse", "--show-toplevel", "HEAD")
     return lines[1] if lines and Path(lines[0]).resolve() == package.parent else None
 

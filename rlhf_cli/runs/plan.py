@@ -15,6 +15,11 @@ from rlhf_cli.common.files import read_object
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten
+from rlhf_cli.runs.comparison import Command, RunComparison, compare, require_resumable
+from rlhf_cli.runs.directory import refusal
+from rlhf_cli.runs.input_files import named_inputs
+from rlhf_cli.runs.inputs import Upcoming
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.decision import Action, Fact, decide
 from rlhf_cli.store.layout import (
     CHECKPOINTS,
@@ -29,11 +34,6 @@ from rlhf_cli.store.layout import (
 )
 from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.comparison import Command, RunComparison, compare, require_resumable
-from rlhf_cli.store.runs.directory import refusal
-from rlhf_cli.store.runs.input_files import named_inputs
-from rlhf_cli.store.runs.inputs import Upcoming
-from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import other_lengths, set_aside_versions
 
 CommandT = TypeVar("CommandT", bound=Command)

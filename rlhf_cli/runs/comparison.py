@@ -10,13 +10,13 @@ from typing_extensions import Self
 
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.runs.differences import Differences, compare_options
+from rlhf_cli.runs.input_files import record_inputs, recorded_inputs
+from rlhf_cli.runs.inputs import ComparedInput, Upcoming
+from rlhf_cli.runs.manifest import accept_code_edits, reads_model_again
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.decision import Fact
 from rlhf_cli.store.layout import has_checkpoint, has_iterations, has_parts
-from rlhf_cli.store.runs.differences import Differences, compare_options
-from rlhf_cli.store.runs.input_files import record_inputs, recorded_inputs
-from rlhf_cli.store.runs.inputs import ComparedInput, Upcoming
-from rlhf_cli.store.runs.manifest import accept_code_edits, reads_model_again
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 
 class Command(Protocol):

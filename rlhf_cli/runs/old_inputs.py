@@ -13,8 +13,8 @@ from rlhf_cli.common.files import digest_file, digest_tree
 from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
+from rlhf_cli.runs.input_files import Input, files_of, model_folder
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.input_files import Input, files_of, model_folder
 
 
 def has_changed(run_dir: Path, manifest: Mapping[str, Any], written: str, named: Input) -> bool:

@@ -1,4 +1,4 @@
 """Open a stored run, and decide what a command does with it. Start at `StoredRun.open` and `plan_start`.
 
-This is the upper half of the store: it compares data, models and code, whose readers use the lower half.
+It compares data, models and code, so it stands above their readers, which use store/.
 """

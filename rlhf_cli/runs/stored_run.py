@@ -17,14 +17,14 @@ from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfErr
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import REFERENCE, FromEnv, filled
 from rlhf_cli.options.schema.upgrade import contains, upgraded
+from rlhf_cli.runs.input_files import files_of, named_inputs, recorded_inputs
+from rlhf_cli.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
+from rlhf_cli.runs.variables import strings, value_digest
 from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts, is_run
 from rlhf_cli.store.live import LiveState, live_state
 from rlhf_cli.store.manifest import missing_result, read_manifest
 from rlhf_cli.store.needed import Reader
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.input_files import files_of, named_inputs, recorded_inputs
-from rlhf_cli.store.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
-from rlhf_cli.store.runs.variables import strings, value_digest
 
 
 @dataclass(frozen=True)

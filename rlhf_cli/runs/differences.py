@@ -21,11 +21,11 @@ from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
 from rlhf_cli.options.schema.options import AUTO, collect
 from rlhf_cli.options.schema.stages.ppo import LAG_CAP
+from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.runs.variables import map_strings, strings
 from rlhf_cli.store.manifest import (
     with_derived_values,
 )
-from rlhf_cli.store.runs.stored_run import StoredRun
-from rlhf_cli.store.runs.variables import map_strings, strings
 
 MICRO_BATCH = "train.micro_batch_size"
 

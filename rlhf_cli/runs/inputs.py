@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import Stamps
-from rlhf_cli.compat import old_inputs
 from rlhf_cli.options.schema import split_function
 from rlhf_cli.options.schema.options import FromEnv
+from rlhf_cli.runs import old_inputs
+from rlhf_cli.runs.input_files import Input, current_stamps, differs, files_of
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.locate import find_input
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.input_files import Input, current_stamps, differs, files_of
 
 # "upcoming" is an input that an earlier stage of a chain is about to replace.
 State = Literal["same", "changed", "missing", "upcoming"]

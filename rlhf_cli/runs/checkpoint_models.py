@@ -17,9 +17,9 @@ import yaml
 from rlhf_cli.common.messages import tell
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.options.schema import written
+from rlhf_cli.runs.inputs import set_path
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import has_model, is_checkpoint
-from rlhf_cli.store.runs.inputs import set_path
-from rlhf_cli.store.runs.stored_run import StoredRun
 
 # The inputs from which a model, its tokenizer and its chat template are built.
 MODEL_OPTIONS = ("model.path", "the base of model.path", "model.tokenizer.path", "data.template")
