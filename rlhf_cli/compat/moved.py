@@ -20,6 +20,8 @@ MOVED = {
     "rlhf_cli.download": "rlhf_cli.commands.download",
     "rlhf_cli.install": "rlhf_cli.node",
     "rlhf_cli.install.vllm": "rlhf_cli.commands.install_vllm",
+    "rlhf_cli.ops.defaults": "rlhf_cli.options.defaults",
+    "rlhf_cli.ops.schedule": "rlhf_cli.options.schedule",
     "rlhf_cli.report": "rlhf_cli.commands.report",
     "rlhf_cli.report.gains": "rlhf_cli.commands.old_example",
     "rlhf_cli.rl": "rlhf_cli.training.rl",

@@ -19,7 +19,7 @@ import torch
 
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.images import Images
-from rlhf_cli.ops.schedule import steps_per_epoch
+from rlhf_cli.options.schedule import steps_per_epoch
 from rlhf_cli.options.schema.data import DEFAULT_WINDOW, TextDataConfig
 from rlhf_cli.options.schema.options import AutoLength
 

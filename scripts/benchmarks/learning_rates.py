@@ -30,8 +30,8 @@ from typing import Any
 from harness.compare import markdown
 
 from rlhf_cli import api
-from rlhf_cli.ops.defaults import RL_RATE, policy_rate
-from rlhf_cli.ops.schedule import rate_for_size
+from rlhf_cli.options.defaults import RL_RATE, policy_rate
+from rlhf_cli.options.schedule import rate_for_size
 
 MODEL = "distilbert/distilgpt2"
 HIDDEN_SIZE = 768

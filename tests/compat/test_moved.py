@@ -16,12 +16,14 @@ from rlhf_cli.training.rl import evaluation
 from rlhf_cli.training.rl.evaluation import gain_limit
 from tests.support import ROOT
 
-# All that the examples, the scripts for users and the manual of releases 0.1.0 to 0.7.0 took from modules that moved.
+# All that the examples, the scripts for users and the manual of releases 0.1.0 to 0.8.0 took from modules that moved.
 RELEASED = [
     "from rlhf_cli.analysis.favored import Corpus",
     "from rlhf_cli.analysis.stored import read_responses, rollout_files",
     "from rlhf_cli.download import command",
     "from rlhf_cli.install.system import TORCH_INDEX",
+    "from rlhf_cli.ops.defaults import RL_RATE, policy_rate",
+    "from rlhf_cli.ops.schedule import rate_for_size",
     "from rlhf_cli.report.gains import mean_and_error",
     "from rlhf_cli.rl.evaluation.gain_limit import find_excess, find_excesses",
     "from rlhf_cli.rl.evaluation.record import Evaluation",

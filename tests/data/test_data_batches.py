@@ -22,7 +22,7 @@ from rlhf_cli.data.batches import (
     split_batch,
     split_groups,
 )
-from rlhf_cli.ops.schedule import num_steps
+from rlhf_cli.options.schedule import num_steps
 from tests.support.tiny_models import comparison_rows
 
 LENGTHS = st.lists(st.integers(1, 32), min_size=1, max_size=40)

@@ -4,7 +4,7 @@ import pytest
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import plan_for
-from rlhf_cli.ops import defaults
+from rlhf_cli.options import defaults
 from rlhf_cli.options.automatic.block import as_typed, shown_values
 from rlhf_cli.options.automatic.facts import WIDTH
 from rlhf_cli.options.automatic.table import rules_of

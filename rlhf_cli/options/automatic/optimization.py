@@ -1,13 +1,13 @@
-"""The rules for batch sizes, epochs, learning rates and the weights of losses. ops/defaults.py has the formulas."""
+"""The rules for batch sizes, epochs, learning rates and the weights of losses. options/defaults.py has the formulas."""
 
 from __future__ import annotations
 
 import math
 
-from rlhf_cli.ops import defaults
-from rlhf_cli.ops.schedule import num_steps, rate_for_size, steps_per_epoch
+from rlhf_cli.options import defaults
 from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, RELEASE, TUNING, WIDTH
 from rlhf_cli.options.automatic.rule import SUPERVISED, AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.schedule import num_steps, rate_for_size, steps_per_epoch
 from rlhf_cli.options.schema.options import Unset, split_function
 
 BATCH = "train.global_batch_size"

@@ -15,7 +15,7 @@ from rlhf_cli.common.stats.means import ratio_of
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.options.schedule import learning_rate
 from rlhf_cli.options.schema import DistillConfig, RlConfig
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.ops.schedule import warmup_steps
+from rlhf_cli.options.schedule import warmup_steps
 from rlhf_cli.options.schema import DistillConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher

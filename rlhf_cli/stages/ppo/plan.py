@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.ops.schedule import warmup_steps
+from rlhf_cli.options.schedule import warmup_steps
 from rlhf_cli.options.schema import PpoConfig, PpoMethodConfig
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.branch import branch_state

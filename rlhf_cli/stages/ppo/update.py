@@ -23,7 +23,7 @@ from rlhf_cli.distributed.ranks import sum_over_batches
 from rlhf_cli.models import router
 from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.ops.kl import kl_estimate
-from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.options.schedule import learning_rate
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import value_unit

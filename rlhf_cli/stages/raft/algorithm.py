@@ -36,7 +36,7 @@ from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import Ranks, from_main
 from rlhf_cli.models import router
-from rlhf_cli.ops.schedule import learning_rate, num_steps
+from rlhf_cli.options.schedule import learning_rate, num_steps
 from rlhf_cli.options.schema import RaftConfig, RlConfig, TrainConfig
 from rlhf_cli.stages.raft.metrics import report_iteration
 from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.ranking import best_of_n_kl
-from rlhf_cli.ops.schedule import warmup_steps
+from rlhf_cli.options.schedule import warmup_steps
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.training.plan.rl.dry_run import show_plan
 from rlhf_cli.training.plan.supervised import Rows

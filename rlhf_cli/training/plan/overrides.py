@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from rlhf_cli.common.bundled import conf_dir
 from rlhf_cli.common.files import read_yaml
-from rlhf_cli.ops.defaults import micro_batch_size_for
+from rlhf_cli.options.defaults import micro_batch_size_for
 from rlhf_cli.options.schema import DeepspeedConfig, RlConfig
 from rlhf_cli.options.schema.edits import with_values
 from rlhf_cli.options.schema.options import AUTO, Unset

@@ -27,10 +27,10 @@ from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.estimate import MemoryEstimate, TrainingMemory
 from rlhf_cli.models.trainable import count_parameters
-from rlhf_cli.ops import schedule
-from rlhf_cli.ops.schedule import warmup_steps
+from rlhf_cli.options import schedule
 from rlhf_cli.options.automatic.facts import LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
 from rlhf_cli.options.automatic.rule import Facts, Phase
+from rlhf_cli.options.schedule import warmup_steps
 from rlhf_cli.options.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
 from rlhf_cli.options.schema.options import AUTO, Unset
 from rlhf_cli.options.schema.sections import ParallelConfig

@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.ops.schedule import num_steps, steps_per_epoch
+from rlhf_cli.options.schedule import num_steps, steps_per_epoch
 from rlhf_cli.options.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
 from rlhf_cli.options.schema.effects import length_options
 

@@ -24,7 +24,7 @@ from rlhf_cli.distributed.ranks import sum_over_ranks
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
-from rlhf_cli.ops.schedule import num_steps
+from rlhf_cli.options.schedule import num_steps
 from rlhf_cli.options.schema import TrainConfig
 from rlhf_cli.reporting.metrics import PeakFlops, peak_memory_gb
 from rlhf_cli.training.finite import check_finite

@@ -10,7 +10,7 @@ import numpy as np
 
 from rlhf_cli.common.notices import notify, was_raised
 from rlhf_cli.models.architecture import hidden_size, plain_model
-from rlhf_cli.ops.defaults import learning_rate_for, rates_for
+from rlhf_cli.options.defaults import learning_rate_for, rates_for
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.training.run.advice import RATE_FACTOR, length_in_epochs, lower_rate, stronger_run

@@ -26,8 +26,8 @@ from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
-from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schedule import learning_rate
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.reporting.closing import describe_metrics
 from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, measured_peak_flops

@@ -17,7 +17,7 @@ STRENGTH_HELP = "strength of the KL constraint; smaller values let the policy mo
 
 
 class Tuning(NamedTuple):
-    """The usual learning rates and epochs of a loss, from which ops/defaults.py derives unset options.
+    """The usual learning rates and epochs of a loss, from which options/defaults.py derives unset options.
 
     Attributes:
         long_rate: The peak learning rate of a long run of a 7B model.

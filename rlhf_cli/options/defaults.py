@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from rlhf_cli.ops.schedule import LORA_FACTOR, rate_for_size
+from rlhf_cli.options.schedule import LORA_FACTOR, rate_for_size
 from rlhf_cli.options.schema import Tuning
 
 BATCH_SIZES = (64, 32, 16, 8)  # multiples of 8, so that the 8 ranks of a node all have rows

@@ -3,10 +3,10 @@
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.ops.defaults import policy_rate
-from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.automatic.facts import CRITIC, NUM_ROWS, WIDTH
 from rlhf_cli.options.automatic.models import CriticStart
+from rlhf_cli.options.defaults import policy_rate
+from rlhf_cli.options.schedule import learning_rate
 from tests.support.automatic import resolved
 
 

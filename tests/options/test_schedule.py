@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from rlhf_cli.ops.schedule import learning_rate, warmup_steps
+from rlhf_cli.options.schedule import learning_rate, warmup_steps
 from rlhf_cli.options.schema import OptimConfig
 
 HALF = math.sqrt(0.5) / 2  # cos(pi/4) / 2
