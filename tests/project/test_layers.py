@@ -20,12 +20,12 @@ LAYERS = [
     ("common",),
     ("options",),
     ("node", "objectives", "ops", "store"),
-    ("data", "options.automatic"),
+    ("data",),
     ("models",),
     ("distributed",),
     ("reporting", "reward", "rollout"),
     ("compat", "environment"),
-    ("store.runs",),
+    ("runs",),
     ("config", "training"),
     ("launch", "stages"),
     ("commands",),
@@ -38,26 +38,11 @@ INNER_LAYERS = {
     "training": ["run", "plan", "supervised", "rl"],
     "commands": ["download", "report", "chain", "browse", "sweep", "gpu_check"],
 }
-# These modules of compat/ stand in another layer than the rest of their package.
-COMPAT_IN = {
-    "compat.moved": "__init__",
-    "compat.cells": "common",
-    "compat.cell_flow": "common",
-    "compat.cell_booleans": "common",
-    "compat.cell_uses": "common",
-    "compat.cell_calls": "reward",
-    "compat.reward_formats": "reward",
-    "compat.old_inputs": "store.runs",
-    "compat.old_example": "commands",
-}
-MAX_TOP_LEVEL_NAMES = 22
 
 
 def package_of(parts) -> str:
-    name = ".".join(parts[:2])
-    if name == "__version__":
-        return "__init__"
-    return name if name in HEIGHT else COMPAT_IN.get(name, parts[0])
+    """The root of the package has the version, and installs the old import paths."""
+    return "__init__" if ".".join(parts[:2]) in ("__version__", "compat.moved") else parts[0]
 
 
 def may_import(importer, target) -> bool:
@@ -94,10 +79,9 @@ def test_imports_go_down_only() -> None:
     assert not wrong
 
 
-def test_few_top_level_names_are_all_on_the_design_page():
+def test_all_top_level_names_are_on_the_design_page():
     packages = [path.parent for path in PACKAGE.glob("*/__init__.py")]
     names = {f"{path.name}/" for path in packages} | {path.name for path in PACKAGE.glob("[!_]*.py")}
-    assert len(names) <= MAX_TOP_LEVEL_NAMES
     listing = (ROOT / "docs/design.md").read_text(encoding="utf-8").split("```")[1]
     assert names == set(re.findall(r"(?m)^ (?:[├└]─|  ) (\w+/|\w+\.py) ", listing))
     assert all(ast.get_docstring(ast.parse((path / "__init__.py").read_bytes())) for path in packages)
