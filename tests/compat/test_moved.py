@@ -99,7 +99,7 @@ def test_the_functions_of_the_earlier_example():
 
 
 def test_the_project_uses_only_todays_names():
-    names = "|".join({name.split(".")[1] for name in MOVED})
+    names = "|".join(re.escape(name.removeprefix("rlhf_cli.")) for name in MOVED)
     old_name = re.compile(rf"rlhf_cli(?:\.| import (?:\w+, )*)(?:{names})\b")
     folders = ("rlhf_cli", "conf", "data", "examples", "scripts", "tests")
     files = [file for folder in folders for suffix in ("py", "sh") for file in (ROOT / folder).rglob(f"*.{suffix}")]
