@@ -26,7 +26,7 @@ from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.stages import dpo
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.rm.objective import RewardModelObjective
-from rlhf_cli.training.rl import loop as rl_loop
+from rlhf_cli.training.rl import startup
 from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.supervised import train as supervised
 from rlhf_cli.training.supervised.loop import Loop
@@ -95,7 +95,7 @@ def simulate(stage, gpu_bytes, num_tokens, model=LLAMA3_1_8B, *overrides):
         mock.patch.object(RewardModelObjective, "loss", summed_scores),
         mock.patch.object(SampleGenerator, "generate", generate_briefly),
         peaks.around(supervised, "try_largest_pass", "trial", "load"),
-        peaks.around(rl_loop, "try_largest_pass", "trial", "load"),
+        peaks.around(startup, "try_largest_pass", "trial", "load"),
         peaks.around(dpo, "reference_logprobs", "reference", "load"),
         peaks.around(SampleGenerator, "generate", "generate", "score"),
         # The trial has taken a step already, so all optimizer state exists.

@@ -16,20 +16,31 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schedule import learning_rate
-from rlhf_cli.options.schema import DistillConfig, RlConfig
+from rlhf_cli.options.schema import DistillConfig, DistillMethodConfig
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
+from rlhf_cli.training.plan.rl.dry_run import longest_context
 from rlhf_cli.training.rl.engine_check import EngineCheck
-from rlhf_cli.training.rl.generation import response_limits
-from rlhf_cli.training.rl.loop import IterationLoop, open_prompts
+from rlhf_cli.training.rl.generation import SampleGenerator, response_limits
+from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work, text_metrics
 from rlhf_cli.training.rl.micro_batches import count_tokens
+from rlhf_cli.training.rl.saving import RlCheckpointer
+from rlhf_cli.training.rl.startup import (
+    load_models,
+    migrate_state,
+    open_generator,
+    open_prompts,
+    plan_training,
+    prepare_rewards,
+    try_models,
+)
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.images import for_data
-from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows
+from rlhf_cli.training.run.data.inputs import load_rows, pretrained_tokenizer_bundle, record_rows
 from rlhf_cli.training.run.session import Run, as_rank
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
@@ -54,15 +65,17 @@ class DistillLoop(IterationLoop[DistillState]):
 
     def __init__(
         self,
-        config: DistillConfig,
-        bundle: TokenizerBundle,
+        state: DistillState,
+        generator: SampleGenerator,
         prompts: PreparedPrompts,
+        longest: int,
+        checkpointer: RlCheckpointer,
+        settings: DistillMethodConfig,
         text: PreparedText | None,
-        run: Run[RlConfig],
     ):
-        super().__init__(config, bundle, prompts, DistillState(prompts.digest), run)
+        super().__init__(state, generator, prompts, longest, checkpointer)
         self.text = text
-        self.distiller = Distiller(self.passes, config.distill)
+        self.distiller = Distiller(self.passes, settings)
 
     def reference_metrics(self, samples: Sequence[Sample]) -> dict[str, float]:
         """The exact reverse KL along the student's responses, and the loss on held-out responses."""
@@ -90,11 +103,23 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         run.update_manifest(**bundle.template.manifest_entries, data=text.info)
         record_rows(text, run)
     check_teacher(config, bundle)
-    loop = DistillLoop(config, bundle, prompts, text, run)
-    config = run.config  # with all automatic values
+
+    state = DistillState(prompts.digest)
+    checkpointer = RlCheckpointer(run, state)
+    checkpoint = checkpointer.restore()
+    longest = longest_context(config, prompts)
+    planned = plan_training(config, bundle, longest, run)
+    models = load_models(planned, bundle, prompts, checkpointer, run)
+    prepare_rewards(models, prompts, state)
+    generator = open_generator(models, prompts)
+    config = try_models(generator, longest, run)
+    migrate_state(state, checkpoint, models, prompts)
+    loop = DistillLoop(state, generator, prompts, longest, checkpointer, config.distill, text)
+    loop.rewind_logs()
+
     default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
     if not loop.train(lambda: iterate(config, loop)):
-        return run.interrupted(f"iteration {loop.state.iteration}")
+        return run.interrupted(f"iteration {state.iteration}")
     advice = stronger_run(config, length_in_iterations(config), default_lr)
     return loop.finish(SUMMARY, advice)
 

@@ -41,8 +41,19 @@ from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.ppo.rollout import Rollout, generate_ahead, produce_rollout
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.ppo.update import Updater, learning_rates
+from rlhf_cli.training.plan.rl.dry_run import longest_context
 from rlhf_cli.training.rl.engine_check import EngineCheck
-from rlhf_cli.training.rl.loop import IterationLoop, open_prompts
+from rlhf_cli.training.rl.loop import IterationLoop
+from rlhf_cli.training.rl.saving import RlCheckpointer
+from rlhf_cli.training.rl.startup import (
+    load_models,
+    migrate_state,
+    open_generator,
+    open_prompts,
+    plan_training,
+    prepare_rewards,
+    try_models,
+)
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.tax_text import warn_of_trained_rows
 from rlhf_cli.training.run.session import Run, as_rank
@@ -77,11 +88,20 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
     inherited, lines = from_main(lambda: branch_state(run.automatic, len(prompts.train), state.data_digest))
     vars(state).update(inherited)  # a checkpoint replaces them
-    loop = IterationLoop(config, bundle, prompts, state, run)
-    config = run.config  # with all automatic values
+    checkpointer = RlCheckpointer(run, state)
+    checkpoint = checkpointer.restore()
+    longest = longest_context(config, prompts)
+    planned = plan_training(config, bundle, longest, run)
+    models = load_models(planned, bundle, prompts, checkpointer, run)
+    prepare_rewards(models, prompts, state)
+    generator = open_generator(models, prompts)
+    config = try_models(generator, longest, run)
+    migrate_state(state, checkpoint, models, prompts)
+    loop = IterationLoop(state, generator, prompts, longest, checkpointer)
+    loop.rewind_logs()
+
     if ptx is not None and loop.tax_meter is not None:
         warn_of_trained_rows(loop.tax_meter.text.rows, ptx.rows)
-    models = loop.models
     if state.value_scale is not None:
         models.value_scale = ScoreScale(*state.value_scale)
     if state.iteration == 0:
@@ -104,7 +124,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
     with closing(Flight(loop.generator, config)) if config.ppo.lag else nullcontext() as flight:
         if flight is not None:
-            loop.add_part(IN_FLIGHT, flight.checkpoint_part())
+            checkpointer.add_part(IN_FLIGHT, flight.checkpoint_part())
             # Responses in flight have no scores yet, but they hold their text and the results of tools.
             if any(option.startswith(("environment.", "generation.")) for option in run.edited_options):
                 flight.discard()

@@ -43,12 +43,23 @@ from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import discard_iterations_after
+from rlhf_cli.training.plan.rl.dry_run import longest_context
 from rlhf_cli.training.rl.forward import flat_layout
-from rlhf_cli.training.rl.loop import IterationLoop, open_prompts
+from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work
 from rlhf_cli.training.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.scoring import CollectingFailed
+from rlhf_cli.training.rl.startup import (
+    load_models,
+    migrate_state,
+    open_generator,
+    open_prompts,
+    plan_training,
+    prepare_rewards,
+    try_models,
+)
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.session import Run, as_rank
@@ -90,12 +101,10 @@ class RaftLoop(IterationLoop[RaftState]):
         names = {"eval_reward": "raft/reward_eval", "eval_reward_stderr": "raft/reward_eval_stderr"}
         return metrics | {own: metrics[name] for name, own in names.items() if name in metrics}
 
-    def num_policies_to_save(self) -> int:
-        """Also count those of `raft.keep_models`."""
-        assert isinstance(self.config, RaftConfig)
-        settings = self.config.raft
-        num_kept = settings.num_iterations - self.state.iteration if settings.keep_models else 0
-        return super().num_policies_to_save() + num_kept
+
+def num_models_to_keep(config: RaftConfig, state: RaftState) -> int:
+    """Return how many policies `raft.keep_models` has still to save."""
+    return config.raft.num_iterations - state.iteration if config.raft.keep_models else 0
 
 
 def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
@@ -103,9 +112,20 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     bundle, prompts = open_prompts(config, run)
     if not config.reward.sources:
         run.say("no reward.sources: responses are ranked by their mean token log-probability under the policy itself")
-    loop = RaftLoop(config, bundle, prompts, RaftState(prompts.digest), run)
-    config = run.config  # with all automatic values
-    state = loop.state
+
+    state = RaftState(prompts.digest)
+    checkpointer = RlCheckpointer(run, state, lambda: num_models_to_keep(run.config, state))
+    checkpoint = checkpointer.restore()
+    longest = longest_context(config, prompts)
+    planned = plan_training(config, bundle, longest, run)
+    models = load_models(planned, bundle, prompts, checkpointer, run)
+    prepare_rewards(models, prompts, state)
+    generator = open_generator(models, prompts)
+    config = try_models(generator, longest, run)
+    migrate_state(state, checkpoint, models, prompts)
+    loop = RaftLoop(state, generator, prompts, longest, checkpointer)
+    loop.rewind_logs()
+
     if run.edited_options:  # what is stored of later iterations has the scores and tool results of the old code
         from_main(lambda: discard_iterations_after(run.run_dir, state.num_scored_steps))
     elif not config.models.resets_optimizer:  # the schedule's length may have changed, and later policies with it

@@ -12,48 +12,27 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
-from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.distributed.checkpoint import CheckpointPart, saved_state
 from rlhf_cli.distributed.process import StopRequested
-from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
-from rlhf_cli.environment.agent.terms import Terms
-from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.metrics import episode_metrics
-from rlhf_cli.environment.runner import open_episodes
-from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import RlhfError, RunFailed
-from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.options.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
 from rlhf_cli.options.automatic.rule import Phase
-from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.reporting.analysis.rollout_log import RolloutLog, group_text
 from rlhf_cli.reporting.analysis.stored import evaluation_files
-from rlhf_cli.reporting.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
-from rlhf_cli.reward.function.source import check_functions
-from rlhf_cli.reward.model.verdicts import stored_verdicts
+from rlhf_cli.reporting.metrics import MetricsLog, PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.reward.shaping import RunningMoments, Scores
-from rlhf_cli.reward.source import TrainerState
-from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import Job, JobFailed
 from rlhf_cli.training.plan.fit import check_on_all_ranks
-from rlhf_cli.training.plan.reward_models import expect_lengths
-from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
 from rlhf_cli.training.plan.rl.engine_advice import suggest_vllm
-from rlhf_cli.training.plan.rl.facts import model_facts
-from rlhf_cli.training.plan.rl.memory import largest_pass
-from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
 from rlhf_cli.training.rl.engine_check import EngineGap
 from rlhf_cli.training.rl.evaluation.delivery import AVERAGED, BEST, LAST, SOUND, Delivery
 from rlhf_cli.training.rl.evaluation.held_out import (
     HeldOutPrompts,
     open_tax_meter,
-    record_evaluation,
     restoring_generators,
     tax_metrics,
     update_stored_values,
@@ -63,7 +42,7 @@ from rlhf_cli.training.rl.evaluation.movement import make_probe, measure_probe
 from rlhf_cli.training.rl.evaluation.summary import show_evaluation
 from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.rl.metrics import Clock, Work, iteration_flops
-from rlhf_cli.training.rl.models import POLICY, Models
+from rlhf_cli.training.rl.models import POLICY
 from rlhf_cli.training.rl.passes import ForwardPasses
 from rlhf_cli.training.rl.samples import (
     consecutive_groups,
@@ -73,146 +52,73 @@ from rlhf_cli.training.rl.samples import (
     show_samples,
     write_samples,
 )
+from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.scoring import CollectingFailed
 from rlhf_cli.training.rl.state import RlState
-from rlhf_cli.training.run.advice import few_steps, length_in_iterations
-from rlhf_cli.training.run.data.images import for_data
-from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
-from rlhf_cli.training.run.model.response_limit import measure_limit
-from rlhf_cli.training.run.model.trial import try_largest_pass
-from rlhf_cli.training.run.saving.checkpointer import Checkpointer
-from rlhf_cli.training.run.saving.contents import held_engine_weights
-from rlhf_cli.training.run.session import Run
 
 StateT = TypeVar("StateT", bound=RlState)
 GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]
 
 
-def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
-    """Load the tokenizer and the prompts, and record them in the manifest. All ranks call it."""
-    bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
-    toolbox = open_toolbox(config.environment)
-    if toolbox is not None:
-        agent = config.environment.agent
-        protocol = ToolProtocol(bundle.tokenizer, bundle.template)
-        run.say(f"agent: {agent}" if agent else toolbox.describe(protocol.format.name))
-    prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
-    run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
-    for option in config.kl_biases:
-        notify("biased_kl", f"with {option}, responses are not sampled from the policy itself, so KL is biased")
-    return for_data(bundle, prompts, config), prompts
-
-
 class IterationLoop(Generic[StateT]):
     """Runs the iterations of a stage, and holds what they work with. All ranks create it together.
 
-    It loads the models, completes the automatic values in `run.config`, and resumes from a checkpoint.
+    startup.py has the steps that come before `train`.
 
     Args:
-        state: That of a new run. A checkpoint's state replaces its content.
+        longest: The result of `longest_context`.
 
     Attributes:
         log: The writer of metrics; None except on rank 0.
         ahead: The next iteration's samples by index, if they were generated together with the held-out ones.
         held_out_ahead: Those held-out samples, by the key of their job.
-
-    Raises:
-        CheckpointError: The checkpoint was made with other data.
     """
 
     def __init__(
         self,
-        config: RlConfig,
-        bundle: TokenizerBundle,
-        prompts: PreparedPrompts,
         state: StateT,
-        run: Run[RlConfig],
+        generator: SampleGenerator,
+        prompts: PreparedPrompts,
+        longest: int,
+        checkpointer: RlCheckpointer,
     ):
-        self.checkpointer = Checkpointer(run, state)
-        checkpoint = self.checkpointer.restore()
-        longest = longest_context(config, prompts)
-        config = run.resolve(Phase.DATA, model_facts(config, bundle.template.name, bundle))
-        config = plan_memory(config, bundle, longest, run)
-        self.run = run
+        models = generator.models
+        self.models = models
+        self.run = models.run
+        self.config = models.config
         self.state = state
-        few_steps(length_in_iterations(config))
-        for name, verdict in stored_verdicts(config.reward):
-            run.detail(f"reward {name}: {verdict}")
-        from_main(lambda: check_reward_rows(config, prompts))
-        run.announce("loading the models")
-        check_functions(config.reward)
-        fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
-        with memory_phase(LOADING):
-            self.models = models = Models(config, bundle, run, checkpoint)
-        self._stage_parts: dict[str, CheckpointPart] = {}
-        self._policy_weights = held_engine_weights(models.policy)
-        self.checkpointer.attach(self._parts, lambda: models.output_bytes(self.num_policies_to_save()))
-        models.rewards.expect_data(prompts.info, bundle.has_images)
-        sources = models.rewards.describe(lambda: map(prompt_text, prompts.train), config.environment.is_enabled)
-        for name, description in sources.items():
-            run.say(f"{name}: {description}")
-        models.rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
-        models.rewards.bind(run.run_dir, run.ranks.rank, self._trainer_state)
-        terms = Terms.of(config)._replace(context_length=models.positions)
-        episodes = open_episodes(config.environment, bundle.tokenizer, bundle.template, config.train.seed, terms)
-        self.generator = SampleGenerator(models, prompts.train, episodes)
-        size = largest_pass(config, longest + config.generation.max_new_tokens)
-        try_largest_pass(models.trained, size, run, per_token=True)
-        num_responses = config.iterations.num_iterations * config.iterations.num_responses
-        measure_limit(run, bundle.template.name, num_responses, self.generator.try_policy)
-        config = run.config
-        self.config = config
-        models.config = config
-        self._has_reward_scale = False
-        expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
-        self._suggest_vllm = partial(suggest_vllm, config, bundle, longest)
-        self.monitor = Monitor(config, state)
+        self.generator = generator
+        self.checkpointer = checkpointer
+        self.monitor = Monitor(self.config, state)
         self.passes = ForwardPasses(models)
-        self.held_out = HeldOutPrompts(prompts, self.generator, self.passes)
+        self.held_out = HeldOutPrompts(prompts, generator, self.passes)
         self.eval_prompts = self.held_out.prompts
+        self.tax_meter = open_tax_meter(models, state)
         self.ahead: dict[int, Sample] = {}
         self.held_out_ahead: dict[int, Sample] = {}
-        version = None
-        if checkpoint is not None:
-            record = partial(record_evaluation, config, state)
-            version = saved_state(checkpoint).get("version", 1)
-            upgrade_state(state, version, models, len(self.eval_prompts), record)
-        forget_corrected_scores(state, version, models, prompts)
-        self.tax_meter = open_tax_meter(models, state)
+        self.log: MetricsLog | None = None
+        self.peak = PeakFlops(lambda: measured_peak_flops(self.run.ranks.device, models.dtype))
+        self.clock = Clock()
+        self._rollout_log: RolloutLog | None = None
+        self._has_reward_scale = False
+        self._suggest_vllm = partial(suggest_vllm, self.config, models.bundle, longest)
+
+    def rewind_logs(self) -> None:
+        """Open the logs of metrics and responses, and delete what a lost attempt wrote after the current state."""
+        run = self.run
+        state = self.state
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1
         self.log = run.open_log(last_written if begun else -1)
-        self._rollout_log = None
         if run.ranks.is_main:
             for iteration, path in evaluation_files(run.run_dir).items():
-                if iteration > state.evaluated:  # of a lost attempt; this one may evaluate at other iterations
+                if iteration > state.evaluated:  # this attempt may evaluate at other iterations
                     path.unlink()
-            limits = (config.iterations.num_iterations, config.logging.max_rollouts_mb)
+            limits = (self.config.iterations.num_iterations, self.config.logging.max_rollouts_mb)
             self._rollout_log = RolloutLog(run.run_dir, state.iteration, *limits)
-        self.peak = PeakFlops(lambda: measured_peak_flops(run.ranks.device, models.dtype))
-        self.clock = Clock()
 
     def _measure_probe(self) -> list[float]:
         return measure_probe(self.passes, self.state.probe, self.generator.prompts)
-
-    def _parts(self) -> dict[str, CheckpointPart]:
-        """Return the directories of a checkpoint of the current state."""
-        with_moments = self.state.is_training or not self.run.config.models.resets_optimizer
-        return self.models.parts(with_moments) | self._stage_parts
-
-    def num_policies_to_save(self) -> int:
-        """Return how many copies of the policy the run may still write outside its checkpoints."""
-        plan = self.config.selection
-        count = 1 if self.models.average is None else 2
-        if plan is not None and plan.keeps_best:  # the best and the last sound one, which may also wait on the disk
-            count += 2 if self._policy_weights.hold is not None else 4
-        return count
-
-    def add_part(self, name: str, part: CheckpointPart) -> None:
-        """Keep a further directory in every checkpoint, and read it now if the run has resumed."""
-        self._stage_parts[name] = part
-        if self.checkpointer.resumed_from is not None:
-            part.read(self.checkpointer.resumed_from / name)
 
     def train(self, iterate: Callable[[], None], generate_ahead: GenerateAhead | None = None) -> bool:
         """Run the remaining iterations, or stop at an alarm (`state.halted`).
@@ -385,11 +291,6 @@ class IterationLoop(Generic[StateT]):
                 write_samples(self.run.run_dir, "iteration", iteration - 1, rows())
             show_samples(samples, columns, iteration, self.run, self.log)
 
-    def _trainer_state(self) -> TrainerState:
-        """How far training is, for reward functions."""
-        epoch = self.state.cursor / len(self.generator.prompts)
-        return TrainerState(self.state.iteration, self.config.iterations.num_iterations, epoch)
-
     def _add_time(self, phase: str) -> None:
         """Add the time since the last lap to the line of metrics that is still to be written, if there is one.
 
@@ -483,7 +384,8 @@ class IterationLoop(Generic[StateT]):
     def _save_weights(self, other_step: int | None) -> bool:
         plan = self.config.selection
         is_optional = other_step is not None or (plan is not None and plan.chooses)
-        return self.checkpointer.keep_weights(self._policy_weights, self.state.iteration, other_step, is_optional)
+        weights = self.checkpointer.policy_weights
+        return self.checkpointer.keep_weights(weights, self.state.iteration, other_step, is_optional)
 
     # --- the end
 

@@ -214,7 +214,7 @@ def measure_iterations(loop: rl_loop.IterationLoop, job: dict[str, Any]) -> None
     """After a first iteration, record one for each number of ranks of the job, and then end the process."""
     name = job["command"][0].upper()
     world_sizes = job["ranks"]
-    in_flight = loop._stage_parts.get(IN_FLIGHT)
+    in_flight = loop.checkpointer._parts().get(IN_FLIGHT)
     owners = [loop.run, *loop.models.trained, *([in_flight.write.__self__] if in_flight else [])]
 
     def begin_iteration(world_size: int) -> None:
@@ -263,7 +263,9 @@ def main(job: dict[str, Any]) -> None:
 
     batching = Batching(8, TokenBudget(config.train.token_budget, PASS_TOKENS), share_prompts=True)
     stub(passes, choose_batching=lambda models: batching)
-    stub(rl_loop, measure_limit=ignore, suggest_vllm=ignore, try_largest_pass=ignore)
+    startup = sys.modules.get("rlhf_cli.training.rl.startup", rl_loop)  # an older baseline has it in the loop
+    stub(startup, measure_limit=ignore, try_largest_pass=ignore)
+    stub(rl_loop, suggest_vllm=ignore)
     before(rl_loop.IterationLoop, "train", start_replay)
     os.environ.update({"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", STORE_VARIABLE: str(run_dir / "ranks")})
     module.run(config, run_dir, RankProcess(0, 1, sys.stdout, StopListener(run_dir, 0)))

@@ -22,7 +22,7 @@ from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.training.plan.recomputation import LargestPass, plan_recomputation
 from rlhf_cli.training.plan.rl.workload import RlWorkload
 from rlhf_cli.training.plan.search import Hardware
-from rlhf_cli.training.rl import loop as rl_loop
+from rlhf_cli.training.rl import startup
 from rlhf_cli.training.run.model import trial
 from rlhf_cli.training.run.out_of_memory import read_failures
 from rlhf_cli.training.supervised import train as supervised
@@ -124,7 +124,7 @@ def simulate_passes(stage, gib, *overrides):
 
     model = copy.deepcopy(LLAMA3_1_8B)
     model.num_hidden_layers = 4
-    with mock.patch.object(supervised if stage == "sft" else rl_loop, "try_largest_pass", measure):
+    with mock.patch.object(supervised if stage == "sft" else startup, "try_largest_pass", measure):
         planned, _ = simulated_plans.simulate(stage, gib * GIB, 7000, model, *overrides)
     return planned["train, with its margin"], peaks.pop("trial"), peaks
 

@@ -210,7 +210,7 @@ def start_simulated_run(folder):
     with (
         simulated_runs.without_values(),
         simulated_runs.noting_plan(planned),
-        mock.patch("rlhf_cli.training.rl.loop.try_largest_pass"),
+        mock.patch("rlhf_cli.training.rl.startup.try_largest_pass"),
         mock.patch("rlhf_cli.rollout.vllm.client.VllmProcess") as process,
         suppress(simulated_runs.Finished),
     ):

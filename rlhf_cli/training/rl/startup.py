@@ -1,0 +1,143 @@
+"""The steps from a config to a loop that can train, in the order in which a stage's `train` calls them on all ranks."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from rlhf_cli.common.notices import notify
+from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
+from rlhf_cli.compat.rl_state import upgrade_state
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.distributed.checkpoint import saved_state
+from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
+from rlhf_cli.environment.agent.terms import Terms
+from rlhf_cli.environment.episode import ToolProtocol
+from rlhf_cli.environment.runner import open_episodes
+from rlhf_cli.environment.toolbox import open_toolbox
+from rlhf_cli.models.layout.kernel_checks import fast_kernels
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.reward.function.source import check_functions
+from rlhf_cli.reward.model.verdicts import stored_verdicts
+from rlhf_cli.reward.source import TrainerState
+from rlhf_cli.reward.where import prompt_text
+from rlhf_cli.training.plan.reward_models import expect_lengths
+from rlhf_cli.training.plan.rl.dry_run import plan_memory
+from rlhf_cli.training.plan.rl.facts import model_facts
+from rlhf_cli.training.plan.rl.memory import largest_pass
+from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
+from rlhf_cli.training.rl.evaluation.held_out import (
+    record_evaluation,
+)
+from rlhf_cli.training.rl.generation import SampleGenerator
+from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.rl.saving import RlCheckpointer
+from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.data.images import for_data
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.subsets import pick_prompts
+from rlhf_cli.training.run.model.response_limit import measure_limit
+from rlhf_cli.training.run.model.trial import try_largest_pass
+from rlhf_cli.training.run.session import Run
+
+ConfigT = TypeVar("ConfigT", bound=RlConfig)
+
+
+def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
+    """Load the tokenizer and the prompts, and record them in the manifest. All ranks call it."""
+    bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
+    toolbox = open_toolbox(config.environment)
+    if toolbox is not None:
+        agent = config.environment.agent
+        protocol = ToolProtocol(bundle.tokenizer, bundle.template)
+        run.say(f"agent: {agent}" if agent else toolbox.describe(protocol.format.name))
+    prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
+    run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
+    for option in config.kl_biases:
+        notify("biased_kl", f"with {option}, responses are not sampled from the policy itself, so KL is biased")
+    return for_data(bundle, prompts, config), prompts
+
+
+def plan_training(config: RlConfig, bundle: TokenizerBundle, longest: int, run: Run[RlConfig]) -> RlConfig:
+    """Return the config with the automatic values that depend on the model and the data, and with its memory plan.
+
+    Args:
+        longest: The result of `longest_context`.
+    """
+    config = run.resolve(Phase.DATA, model_facts(config, bundle.template.name, bundle))
+    return plan_memory(config, bundle, longest, run)
+
+
+def load_models(
+    config: RlConfig,
+    bundle: TokenizerBundle,
+    prompts: PreparedPrompts,
+    checkpointer: RlCheckpointer,
+    run: Run[RlConfig],
+) -> Models:
+    """Load all models, with the checkpoint's weights if the run resumes. Checks that need no model come first."""
+    for name, verdict in stored_verdicts(config.reward):
+        run.detail(f"reward {name}: {verdict}")
+    from_main(lambda: check_reward_rows(config, prompts))
+    run.announce("loading the models")
+    check_functions(config.reward)
+    fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
+    with memory_phase(LOADING):
+        models = Models(config, bundle, run, checkpointer.resumed_from)
+    checkpointer.attach_models(models)
+    return models
+
+
+def prepare_rewards(models: Models, prompts: PreparedPrompts, state: RlState) -> None:
+    """Describe the reward sources, check them against the prompts, and let them read the progress of training."""
+    run = models.run
+    has_episodes = models.config.environment.is_enabled
+
+    def trainer_state() -> TrainerState:
+        return TrainerState(state.iteration, models.config.iterations.num_iterations, state.cursor / len(prompts.train))
+
+    models.rewards.expect_data(prompts.info, models.bundle.has_images)
+    for name, description in models.rewards.describe(lambda: map(prompt_text, prompts.train), has_episodes).items():
+        run.say(f"{name}: {description}")
+    models.rewards.check_prompts(prompts.train, prompts.eval, has_episodes)
+    models.rewards.bind(run.run_dir, run.ranks.rank, trainer_state)
+
+
+def open_generator(models: Models, prompts: PreparedPrompts) -> SampleGenerator:
+    """Return the generator of responses, with the run's tools or agent if it has any."""
+    config = models.config
+    bundle = models.bundle
+    terms = Terms.of(config)._replace(context_length=models.positions)
+    episodes = open_episodes(config.environment, bundle.tokenizer, bundle.template, config.train.seed, terms)
+    return SampleGenerator(models, prompts.train, episodes)
+
+
+def try_models(generator: SampleGenerator, longest: int, run: Run[ConfigT]) -> ConfigT:
+    """Try the largest training pass, and generate responses to choose their maximum length if that is unset.
+
+    Returns:
+        The config to train with.
+    """
+    models = generator.models
+    planned = models.config
+    size = largest_pass(planned, longest + planned.generation.max_new_tokens)
+    try_largest_pass(models.trained, size, run, per_token=True)
+    num_responses = planned.iterations.num_iterations * planned.iterations.num_responses
+    measure_limit(run, models.bundle.template.name, num_responses, generator.try_policy)
+    config = run.config
+    models.config = config
+    expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
+    return config
+
+
+def migrate_state(state: RlState, checkpoint: Path | None, models: Models, prompts: PreparedPrompts) -> None:
+    """Convert the state of an earlier release, and forget the scores that a later one has corrected."""
+    config = models.config
+    version = None
+    if checkpoint is not None:
+        version = saved_state(checkpoint).get("version", 1)
+        held_out, _ = pick_prompts(prompts, config.eval, config.reward.sources)
+        upgrade_state(state, version, models, len(held_out), partial(record_evaluation, config, state))
+    forget_corrected_scores(state, version, models, prompts)
