@@ -5,7 +5,7 @@
 #   scripts/release_check.sh exhaustive      the further families, layouts and releases of tests that CI runs on a few
 #   scripts/release_check.sh ranks           100 random runs on several ranks, each compared with one rank
 #   scripts/release_check.sh cuda            scripts/test.sh --cuda
-#   scripts/release_check.sh latest          the default tests, and five stages on the null device, without the lock
+#   scripts/release_check.sh latest          all but the heavy tests, and five stages on the null device, unlocked
 #   scripts/release_check.sh vllm -k agent   the tests with real vLLM; further arguments go to pytest
 #
 # vLLM is installed into $RLHF_VLLM, or ~/.cache/rlhf/vllm, unless it is there already.
@@ -49,7 +49,7 @@ check_latest() {
     local status=0
     setup_latest || return
     python -m compileall -q -j 0 rlhf_cli tests
-    run_tests latest "${pytest[@]}" -m 'not exhaustive and not slow_tier and not vllm' "$@" || status=$?
+    run_tests latest "${pytest[@]}" -m 'not exhaustive and (core or not heavy) and not vllm' "$@" || status=$?
     run_tests latest_cuda python -m pytest tests/cuda/test_chain.py "$@" || status=$?
     return "$status"
 }

@@ -35,7 +35,7 @@ activate_environment() {
 
 # setup EXTRA...   installs the package from this checkout with the named extras, unless that is done already.
 setup() {
-    local root extras stamp want versions packages torch missing
+    local root extras stamp want versions packages torch missing earlier
     [[ "$(uname -s)" == Linux ]] ||
         { echo "error: rlhf runs only on Linux, and this is $(uname -s); use a Linux host, a container or WSL 2" >&2; return 2; }
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
@@ -70,7 +70,8 @@ setup() {
             # pip would compile on one core, and the packages' own tests too. Like pip, ignore files that do not compile.
             packages="$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
             python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' "$packages" || true
-            { echo "$want base"; for e in "$@"; do echo "$want $e"; done; } > "$stamp"
+            earlier="$(grep -s "^$want " "$stamp" || true)"
+            { echo "$earlier"; echo "$want base"; for e in "$@"; do echo "$want $e"; done; } > "$stamp"
             break
         fi
     done

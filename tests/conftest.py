@@ -16,7 +16,7 @@ import pytest
 from rlhf_cli.common import notices
 from tests.support.installed_vllm import hide_default_vllm
 from tests.support.ranks import GC_THRESHOLD, Pools, run_job
-from tests.support.tiers import is_in_slow_tier
+from tests.support.tiers import is_core, is_heavy
 
 # A shell's background job ignores Ctrl-C, and so would every program that a test starts and stops with it.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -45,7 +45,8 @@ def notice_handler() -> notices.Handler:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "slow_tier: left to scripts/test.sh --slow; set by tests/support/tiers.py")
+    config.addinivalue_line("markers", "core: run by scripts/test.sh; set by tests/support/tiers.py")
+    config.addinivalue_line("markers", "heavy: slow, or starts ranks; set by tests/support/tiers.py")
 
 
 def pytest_collection_finish() -> None:
@@ -117,9 +118,11 @@ def quick_rank(forked_rank: None, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Mark the tests of the slow tier, and as `exhaustive` the cases whose ids match `exhaustive_cases`."""
-    if is_in_slow_tier(item):
-        item.add_marker("slow_tier")
+    """Mark the core and the heavy tests, and as `exhaustive` the cases whose ids match `exhaustive_cases`."""
+    if is_core(item):
+        item.add_marker("core")
+    if is_heavy(item):
+        item.add_marker("heavy")
     for mark in list(item.iter_markers("exhaustive_cases")):
         if any(fnmatchcase(item.callspec.id, pattern) for pattern in mark.args):
             item.add_marker("exhaustive")

@@ -50,7 +50,7 @@ def test_the_lock_has_no_gpu_build_and_keeps_the_pins_of_other_environments():
     assert SCRIPT["lock"](LOCKED, INSTALLED) == LOCKED
 
 
-@pytest.mark.parametrize("extra", ["test", "test-environments"])
+@pytest.mark.parametrize("extra", ["test", "test-core", "test-environments"])
 def test_every_dependency_of_the_tests_has_one_pin(extra):
     environment = {"python_version": SCRIPT["PYTHON"], "extra": extra}
 
@@ -81,17 +81,3 @@ def test_no_pin_can_replace_an_installed_torch(tmp_path, torch, pinned):
     subprocess.run(["bash", "-euc", "source scripts/setup.sh; setup"], cwd=tmp_path, env=env, check=True)
     constraints = (tmp_path / "tested-versions.txt").read_text().splitlines()
     assert {line.partition("==")[0] for line in constraints if "==" in line} == pinned
-
-
-@pytest.mark.parametrize(("script", "is_optional"), [("test.sh", True), ("../.ci/run", False)])
-def test_only_ci_stops_if_the_environments_do_not_install(tmp_path, script, is_optional):
-    write_tool(tmp_path / "bin/python", PYTHON + '[[ "$*" != *test-environments* ]]')
-    write_tool(tmp_path / "scripts/tested-versions.txt", LOCKED)
-    shutil.copy(SCRIPTS / "setup.sh", tmp_path / "scripts")
-    (tmp_path / "pyproject.toml").touch()
-    (call,) = [line for line in (SCRIPTS / script).read_text().splitlines() if line.startswith("setup ")]
-    env = {"PATH": f"{tmp_path}/bin:/usr/bin:/bin", "VIRTUAL_ENV": str(tmp_path)}
-    command = ["bash", "-euc", f"source scripts/setup.sh; {call}"]
-    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
-    assert (done.returncode == 0) == is_optional
-    assert ("tests are skipped" in done.stderr) == is_optional

@@ -1,4 +1,4 @@
-"""Divide the tests between `scripts/test.sh` and `scripts/test.sh --slow`."""
+"""Tell the tests of `scripts/test.sh` from those that it leaves to `--slow`."""
 
 import pytest
 
@@ -6,12 +6,24 @@ from tests.support import ROOT
 
 SLOW_MARKS = {"slow", "distributed", "cluster"}
 RANK_FIXTURES = {"run_on_ranks", "forked_rank"}
-CORE_RUNS = [line for line in (ROOT / "tests/core_runs.txt").read_text().splitlines() if line.startswith("tests/")]
 
 
-def is_in_slow_tier(item: pytest.Function) -> bool:
-    """Return whether a test is slow or starts ranks, also through another fixture, and is not a core run."""
-    if item.nodeid.partition("[")[0] in CORE_RUNS:
-        return False
+def listed(name: str) -> list[str]:
+    return [line for line in (ROOT / "tests" / name).read_text().splitlines() if line.startswith("tests/")]
+
+
+CORE_RUNS = listed("core_runs.txt")
+QUICK = listed("quick.txt")
+
+
+def is_heavy(item: pytest.Function) -> bool:
+    """Return whether a test is slow or starts ranks, also through another fixture."""
     marks = {mark.name for mark in item.iter_markers()}
     return bool(marks & SLOW_MARKS or RANK_FIXTURES.intersection(item.fixturenames))
+
+
+def is_core(item: pytest.Function) -> bool:
+    """Return whether a test is a core run, or a light test in a quick file or folder."""
+    if item.nodeid.partition("[")[0] in CORE_RUNS:
+        return True
+    return not is_heavy(item) and any(item.nodeid.startswith((f"{path}/", f"{path}::")) for path in QUICK)
