@@ -107,7 +107,7 @@ KINDS = {
     "length_drift": Kind(RESULT, ALARM, "The mean response length has drifted.", True),
     "select_by_drop": Kind(RESULT, ALARM, "The reward rose while `eval.select_by` fell.", True),
     "reward_gain": Kind(RESULT, ALARM, "A reward model's score rose further than it can be trusted.", True),
-    "few_steps": Kind(WARNING, CHECK, "Fewer than 20 optimizer steps are planned."),
+    "few_steps": Kind(WARNING, CHECK, "The dry run plans fewer than 20 optimizer steps."),
     "no_held_out": Kind(WARNING, CHECK, "There are too few prompts to hold any out.", True),
     "changed_base": Kind(WARNING, CHECK, "Files of an adapter's base have changed since the adapter was trained."),
     "changed_input": Kind(WARNING, CHECK, "An input differs from that of the repeated run, or of the last start."),

@@ -1,4 +1,4 @@
-"""The warning of a short run, and the options that would make the next run train more."""
+"""A dry run's warning of a short run, and the options that would make the next run train more."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rlhf_cli.options.schedule import num_steps, steps_per_epoch
 from rlhf_cli.options.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
 from rlhf_cli.options.schema.effects import length_options
 
-FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
+FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning in its dry run
 ADVISED_STEPS = 40
 SMALL_BATCH = 8  # rows per step; advice never goes below it
 RATE_FACTOR = 3  # the usual spacing of a learning rate sweep

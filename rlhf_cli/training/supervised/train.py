@@ -33,7 +33,6 @@ from rlhf_cli.reporting.closing import describe_metrics
 from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, measured_peak_flops
 from rlhf_cli.store.layout import LAST_MODEL
 from rlhf_cli.training.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
-from rlhf_cli.training.run.advice import few_steps, length_in_epochs
 from rlhf_cli.training.run.data.images import check_image_inputs, for_data
 from rlhf_cli.training.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
 from rlhf_cli.training.run.data.tax_text import load_tax_text
@@ -115,7 +114,6 @@ def train_model(
     state = LoopState(data_digest=data.digest)
     checkpointer = Checkpointer(run, state)
     checkpoint = checkpointer.restore(needs_weights=config.keeps_best)
-    few_steps(length_in_epochs(config, int(data.train.repeats.sum()), run.ranks.world_size))
     if labels:
         run.update_manifest(labels=list(labels))  # for training/checkpoint_model.py
     run.announce("loading the model")

@@ -149,7 +149,7 @@ def test_notices_reach_every_summary_and_survive_only_while_they_hold(run_on_ran
 
     run_dir = tmp_path / "run"
     during, _, closing = run(2, 1e-9, [2]).partition("rlhf sft")
-    codes = ["eval_leakage", "few_steps", "inherited_leakage", "unscored", "hardly_moved"]
+    codes = ["eval_leakage", "inherited_leakage", "unscored", "hardly_moved"]
     assert [notice.name for notice in stored(run_dir)] == codes
     status.main([str(run_dir)])
     listed = capsys.readouterr().out
@@ -158,7 +158,7 @@ def test_notices_reach_every_summary_and_survive_only_while_they_hold(run_on_ran
     for code, _, message, _ in stored(run_dir):
         assert during.count(message) == (code != "hardly_moved")
         assert closing.count(message) == (code == "hardly_moved")
-        assert listed.count(message) == (code != "few_steps")
+        assert listed.count(message) == 1
         assert report.count(message) == 1
         assert (message in card) == (code in ("eval_leakage", "hardly_moved"))
     assert "warnings above: eval_leakage, inherited_leakage, unscored" in closing

@@ -115,7 +115,7 @@ def test_more_is_expected_of_a_run_that_repeats_a_few_rows(loss_before, loss_aft
 def test_a_useless_run_warns_and_a_useful_one_does_not(stage, more, run):
     more = [*more, "rm.head=random" if stage == "rm" else "generation.num_prompts=0"]
     weak, shown = run(stage, "weak", *more, "train.max_steps=1", "optim.lr=1e-9", "lora=r16")
-    assert list(alarms(weak)) == ["few_steps", "hardly_moved"]
+    assert list(alarms(weak)) == ["hardly_moved"]
     assert all(f"warning: {message}" in shown for message in alarms(weak).values())
     assert "optim.lr=" in alarms(weak)["hardly_moved"]
     assert f"rlhf merge-lora merge.adapter={weak}" in shown
@@ -130,7 +130,7 @@ def test_a_diverged_run_gets_one_notice_and_a_lower_rate(stage, more, run, run_o
     deep = train_policy(run_on_ranks, pairs, tmp_path / "deep", num_layers=4)  # whose loss explodes at this rate
     held_out = ["data.validation_split_percentage=10", "train.eval_every=2", "train.early_stopping.patience=9"]
     run_dir, _ = run(stage, "run", more, *held_out, f"model.path={deep}", "train.max_steps=6", "optim.lr=3")
-    assert alarms(run_dir).keys() - {"few_steps", "inherited_leakage"} == {"diverged"}
+    assert alarms(run_dir).keys() - {"inherited_leakage"} == {"diverged"}
     assert float(alarms(run_dir)["diverged"].rpartition("optim.lr=")[2]) < 0.01, "a third of the rate is still too high"
 
 
@@ -200,12 +200,12 @@ def test_a_policy_that_rl_hardly_moved(stage, run_on_ranks, tmp_path):
     runs = Runs(stage, tmp_path, run_on_ranks)
     options = ["data.validation_split_percentage=0", f"{stage}.num_iterations=1", f"{stage}.kl_coef=0"]
     runs.run(tmp_path / "weak", *options, "optim.lr=1e-9", "lora=r16")
-    assert list(alarms(tmp_path / "weak")) == ["few_steps", "hardly_moved"]
+    assert list(alarms(tmp_path / "weak")) == ["hardly_moved"]
     assert f"{stage}.num_iterations=10" in alarms(tmp_path / "weak")["hardly_moved"]  # of 4 steps each
     assert f"rlhf browse {tmp_path / 'weak'}" in said(tmp_path / "weak")
     strong = tmp_path / "strong"
     runs.run(strong, *options, "optim.lr=0.01", "train.save_every=1")
-    assert list(alarms(strong)) == ["few_steps"]
+    assert alarms(strong) == {}
     probe = json.loads(next(strong.glob("checkpoints/*/loop_state.json")).read_text())["loop"]["probe"]
     tokens = [[row[name] for row in probe] for name in ("prompt_ids", "response_ids")]
     before, after = (np.concatenate(response_logprobs(place, *tokens)) for place in (runs.policy, strong))
