@@ -13,4 +13,7 @@ if [[ -d "$project/data" ]]; then # a project of `rlhf init`, whose paths start 
     cd "$project"
     config=(conf=conf/chain.yaml)
 fi
-exec rlhf chain sft rm merge-lora ppo raft "${config[@]}" resume=redo "$@"
+chain=(rlhf chain sft rm merge-lora ppo raft "${config[@]}" resume=redo "$@")
+[[ "$*" == size=tiny ]] || exec "${chain[@]}"
+"${chain[@]}"
+printf 'size=tiny only tries the stages. To train a model that learns the task, run %q\n' "$0"

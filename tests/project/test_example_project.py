@@ -96,6 +96,25 @@ def test_an_experiment_changes_only_ppo_and_has_its_own_directories(experiment):
 # --- sizes
 
 
+@pytest.mark.parametrize(
+    ("words", "exit_code", "is_suggested"),
+    [("size=tiny", 0, True), ("size=tiny", 130, False), ("size=tiny --dry-run", 0, False), ("", 0, False)],
+)
+def test_a_finished_tiny_chain_suggests_the_default_size(words, exit_code, is_suggested, tmp_path):
+    assert main(["init", "."]) == 0
+    write_tool(tmp_path / "tools" / "rlhf", f"#!/bin/bash\nexit {exit_code}")
+    variables = {"PATH": f"{tmp_path}/tools:/usr/bin:/bin"}
+    done = subprocess.run(["./run.sh", *words.split()], env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == exit_code
+    assert done.stdout.endswith(" ./run.sh\n") == is_suggested
+
+
+@pytest.mark.parametrize("size", ["small", "smollm2"])
+def test_the_reward_model_holds_out_the_sample_pairs_that_sft_has_not_seen(size):
+    percentage = runpy.run_path(str(ROOT / "data/quickstart/generate.py"))["HELD_OUT_PERCENT"]
+    assert options("rm", CHAIN, f"size={size}")["data.validation_split_percentage"] == percentage
+
+
 def test_the_toy_sizes_keep_their_released_options():
     released = {"launch.num_processes": 1, "train.seed": 1}
     policy = released | {"generation.max_new_tokens": 32, "reward.normalize": True, "optim.lr": 3e-4}
@@ -122,6 +141,8 @@ def test_the_size_for_8_gpus_equals_the_recipes_so_nothing_of_the_toy_is_in_it(s
     shared = [f"data.path={actual['data.path']}", f"run_dir=runs/gpus8/{stage}"]
     if stage == "ppo":  # the recipe stays on-policy, as it was released
         shared.append("ppo.lag=1")
+    if stage == "sft":  # the sample data has duplicates
+        shared.append("data.deduplicate=true")
     assert actual == options(stage, "conf=qwen3_8b", *inputs.get(stage, policy), *shared)
     assert actual["launch.num_processes"] == 8
 

@@ -16,11 +16,12 @@ from tests.support.ranks import run_job
 def run_sh(tmp_path_factory):
     """Return a function that calls ./run.sh with size=tiny and more arguments, and returns its exit code."""
     tools = tmp_path_factory.mktemp("tools")
-    write_tool(tools / "rlhf", '#!/bin/bash\nprintf "%s\\n" "$@"')
+    write_tool(tools / "rlhf", '#!/bin/bash\nprintf "%s\\n" "$@" >&2')
 
     def run(*words, plans=True):
         variables = {"PATH": f"{tools}:/usr/bin:/bin"}
-        arguments = subprocess.check_output(["./run.sh", "size=tiny", *words], env=variables, text=True)
+        command = ["./run.sh", "size=tiny", *words]
+        arguments = subprocess.run(command, env=variables, capture_output=True, text=True, check=True).stderr
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("rlhf_cli.commands.chain.command._plan", planner.main if plans else lambda arguments: 0)
             patch.setattr("rlhf_cli.launch.job.run_job", run_job)

@@ -25,6 +25,16 @@ from tests.support.advised import COMPUTED, LITERAL, OVERRIDE, PACKAGE, strings
 pytestmark = pytest.mark.slow
 
 CHAIN = ["sft", "rm", "merge-lora", "ppo", "raft"]
+ONE_STEP = [
+    "train.max_steps=1",
+    "stages.sft.model.arch.hidden_size=32",
+    "ppo.num_iterations=1",
+    "ppo.num_mini_batches=1",
+    "ppo.ppo_epochs=1",
+    "raft.num_iterations=1",
+    "raft.batch_size=8",
+    "raft.epochs=1",
+]
 # These word notices and closing lines for other modules, without importing `notices` themselves.
 ADVISERS = re.compile(
     r"(training/(rl|supervised)|stages|reporting/analysis)/"
@@ -135,21 +145,19 @@ def test_advice_without_its_stage_or_for_an_earlier_one_is_a_fault(fault):
     assert fault("rm", ["stages.sft.train.max_steps=40"])
 
 
-def test_the_notices_that_the_chain_has_raised(fault):
-    for stage in ("sft", "rm", "ppo", "raft"):
-        messages = [notice.message for notice in notices.stored_notices(read_manifest(Path("runs/tiny", stage)))]
-        advice = [words for text in messages if (words := re.findall(r"[\w.]+=[\w.+/-]*\w", text))]
-        assert advice
-        for words in advice:
-            assert fault(stage, words) is None
-
-
-@pytest.mark.parametrize(("stage", "code"), [("ppo", "hardly_moved"), ("ppo", "few_steps"), ("raft", "few_steps")])
-def test_the_advice_to_train_longer_extends_the_run(trained_project, run_sh, capsys, stage, code):
-    raised = notices.stored_notices(read_manifest(Path("runs/tiny", stage)))
-    (message,) = (notice.message for notice in raised if notice.name == code)
-    assert run_sh(*message.rpartition(": ")[2].split(), "--dry-run", plans=False) == 0
-    assert f"runs/tiny/{stage} (unfinished)" in capsys.readouterr().err
+def test_the_warnings_of_a_chain_with_one_step_in_each_stage(fault, run_sh, capsys):
+    assert run_sh(*ONE_STEP, "--dry-run") == 0
+    planned = re.findall(r"warning: (this run has only 1 optimizer step.*)", capsys.readouterr().err)
+    assert run_sh(*ONE_STEP) == 0
+    for stage, few_steps in zip(("sft", "rm", "ppo", "raft"), planned, strict=True):
+        raised = notices.stored_notices(read_manifest(Path("runs/tiny", stage)))
+        messages = {notice.name: notice.message for notice in raised}
+        assert "few_steps" not in messages
+        for text in (few_steps, *messages.values()):
+            assert fault(stage, [*ONE_STEP, *re.findall(r"[\w.]+=[\w.+/-]*\w", text)]) is None
+        for text in (few_steps, messages["hardly_moved"]) if stage in ("ppo", "raft") else ():
+            assert run_sh(*ONE_STEP, *text.rpartition(": ")[2].split(), "--dry-run", plans=False) == 0
+            assert f"runs/tiny/{stage} (unfinished)" in capsys.readouterr().err, "the advice extends the run"
 
 
 def test_the_search_finds_literal_and_computed_advice():

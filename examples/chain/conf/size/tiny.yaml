@@ -1,5 +1,5 @@
 # @package _global_
-# One step of each stage, to try the chain.
+# A few seconds of training in each stage, to try the chain.
 # The other options that depend on size are in shared/toy.yaml. The data and the reward are only in ../chain.yaml.
 defaults:
   - shared/toy
@@ -11,13 +11,13 @@ vars:
 stages:
   sft:
     model:
-      arch: {hidden_size: 32, num_layers: 1, num_heads: 2}
-    data: {limit: 200}
-    train: {max_steps: 1}
+      arch: {hidden_size: 64, num_layers: 1, num_heads: 2}
+    train: {max_steps: 80, global_batch_size: 8} # enough to learn to end a response
   rm:
-    data: {limit: 40}
-    train: {max_steps: 1}
+    data: {limit: 160, validation_split_percentage: 0} # too few pairs to measure an accuracy
+    train: {max_steps: 20, global_batch_size: 32}
   ppo:
-    ppo: {num_iterations: 1, rollout_batch_size: 8, num_mini_batches: 1, ppo_epochs: 1}
+    ppo: {num_iterations: 2, rollout_batch_size: 32, num_mini_batches: 4, ppo_epochs: 3}
   raft:
-    raft: {num_iterations: 1, batch_size: 8, top_fraction: 0.25}
+    raft: {num_iterations: 2, batch_size: 32, top_fraction: 0.25, epochs: 3}
+    train: {global_batch_size: 8}

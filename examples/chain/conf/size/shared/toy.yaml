@@ -16,7 +16,7 @@ stages:
     generation: {max_new_tokens: 32}
     optim: {lr: 3.0e-3}
   rm:
-    data: {max_length: 256, validation_split_percentage: 15}
+    data: {max_length: 256}
     optim: {lr: 2.0e-3}
   ppo:
     generation: {max_new_tokens: 32}
