@@ -40,7 +40,8 @@ def show_forecast(plans: Mapping[str, StagePlan], totals: Sequence[Total]) -> No
     lines += [total.text for total in totals if total.fits]
     if times:
         lines.append(f"estimated time of {', '.join(times)}: {_rough_time(sum(times.values()))}, {TIME_BASIS}")
-    lines.append(_verdict([stage for stage, forecast in forecasts.items() if not forecast.fits], totals))
+    too_large = [stage for stage, forecast in forecasts.items() if not forecast.fits]
+    lines.append(_verdict(too_large, totals, any(plan.warnings for plan in plans.values())))
     head = ("stage", "GPU memory" if times else "memory", "peak disk space", "time", "warnings")
     print_summary([head, *([stage, *plan.cells()] for stage, plan in plans.items())], lines)
 
@@ -63,9 +64,11 @@ def _rough_time(seconds: float | None) -> str:
     return time_cell(60 * max(1, round(seconds / 60))).removesuffix(" 0 s")
 
 
-def _verdict(too_large: Sequence[str], totals: Sequence[Total]) -> str:
+def _verdict(too_large: Sequence[str], totals: Sequence[Total], has_warnings: bool) -> str:
     if too_large:
         return f"With the longest sequences, the GPUs are too small for {', '.join(too_large)}; see the advice above."
     if not all(total.fits for total in totals):
-        return "The chain has too little disk space here, but no other problem; nothing was started."
+        return "The chain has too little disk space here; nothing was started."
+    if has_warnings:
+        return "The chain can start, but read the warnings first. To start it, remove --dry-run."
     return "The chain has passed its checks. To start it, remove --dry-run."

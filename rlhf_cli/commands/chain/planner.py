@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from tempfile import NamedTemporaryFile, TemporaryDirectory
+from typing import Any, TextIO, TypeVar, cast
 
 from rlhf_cli.commands.chain.check import Link, check_chain
 from rlhf_cli.commands.chain.command import split_stages
@@ -23,7 +23,7 @@ from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.config.request import owners_in
-from rlhf_cli.errors import EXIT_DONE, ConfigError
+from rlhf_cli.errors import EXIT_DONE, ConfigError, message
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.worker import plan_stage
@@ -32,7 +32,7 @@ from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import collect
 from rlhf_cli.runs.input_files import named_inputs
 from rlhf_cli.runs.inputs import set_path
-from rlhf_cli.training.plan.choice import chain_forecasts
+from rlhf_cli.training.plan.choice import chain_details, chain_forecasts
 from rlhf_cli.training.plan.disk import chain_uses
 from rlhf_cli.training.run.model.writer import MODEL
 
@@ -44,7 +44,7 @@ def main(arguments: list[str]) -> int:
     stages, words = split_stages(arguments)
     links = [link for link in check_chain(stages, words, weights_needed=False) if link.is_pending]
     plans = {stage: StagePlan(is_reused=True) for stage in stages}
-    with TemporaryDirectory(prefix="stand-in-") as scratch, _collecting(chain_uses) as uses:
+    with TemporaryDirectory(prefix="stand-in-") as scratch, _collecting(chain_uses) as uses, _details_in_file():
         stand_ins = {link.run_dir: Path(scratch, link.stage) for link in links}
         for link in links:
             if link.plan.restored and not link.plan.starts_ranks:
@@ -78,10 +78,23 @@ def _collecting(variable: ContextVar[list[T]]) -> Iterator[list[T]]:
         variable.reset(token)
 
 
+@contextmanager
+def _details_in_file() -> Iterator[None]:
+    """Write the details of the dry runs inside to a file outside the project, and name it afterwards."""
+    with NamedTemporaryFile("w", encoding="utf-8", prefix="rlhf-dry-run-", suffix=".txt", delete=False) as file:
+        token = chain_details.set(cast(TextIO, file))
+        try:
+            yield
+        finally:
+            chain_details.reset(token)
+            tell(f"\ndetails: {file.name}")
+
+
 def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) -> None:
     """Print a stage's dry run and, if a later stage awaits its result, write a stand-in for it."""
     composed = link.plan.command
     tell(f"\n--- {link.stage}")
+    print(f"\n--- {link.stage}", file=chain_details.get())
     notices.install(notices.Handler())
     for note in composed.notes:
         tell(with_stage(note))
@@ -126,6 +139,7 @@ def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
                 tell(f"its options and files are checked; the rest needs {named.path}")
                 return None
             if not stand_in.is_symlink():  # which leads to a finished run that will be restored
-                tell(f"{named.path} has yet to be trained; {path} stands in, without weights")
+                text = f"{named.path} has yet to be trained; {path} stands in, without weights"
+                print(message(text), file=chain_details.get())
             set_path(values, named._replace(path=str(path)))
     return collect(type(link.plan.command.config), values)[0]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TextIO
 
 import torch
 
@@ -113,6 +114,12 @@ class Forecast(NamedTuple):
 
 
 chain_forecasts: ContextVar[list[Forecast]] = ContextVar("chain_forecasts")  # set while a chain's stage is planned
+chain_details: ContextVar[TextIO] = ContextVar("chain_details")  # set while a chain is planned
+
+
+def details_stream() -> TextIO:
+    """Return the stream for the details of a dry run: a file in a chain, and otherwise standard output."""
+    return chain_details.get(sys.stdout)
 
 
 def choose(
@@ -290,14 +297,15 @@ def finish_dry_run(
     Without GPUs, print a line for each usual size of GPU.
     """
     resolver.resolve(rule.Phase.PLAN, _plan_facts(choice.line, dtype))
-    show_block(resolver)
+    show_block(resolver, partial(print, file=details_stream()))
     _warn_of_failed_trial(choice)
     if fit.gpu_bytes() is not None:
         check(choice, requested)
     elif choice.search.hardware.gpu_bytes is not None:
         for size in fit.PLANNED_GPUS:
             other = choose(choice.search.workload, config, requested, Hardware(size), None)
-            print_wrapped(f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, requested))}")
+            stream = sys.stdout if size == choice.search.hardware.gpu_bytes else details_stream()
+            print_wrapped(f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, requested))}", stream)
     _report_offloading(choice)
     planned = with_overrides(choice.search.config, choice.overrides)
     is_for_this_node = choice.search.hardware.gpu_bytes is None or torch.cuda.device_count() > 0

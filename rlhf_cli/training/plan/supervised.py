@@ -36,7 +36,7 @@ from rlhf_cli.options.schema.options import AUTO, Unset
 from rlhf_cli.options.schema.sections import ParallelConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.training.plan import cost, fit, overrides
-from rlhf_cli.training.plan.choice import finish_dry_run, plan_dry_run, plan_run
+from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.training.plan.disk import DiskNeeds, describe_disk
 from rlhf_cli.training.plan.fit import gib
 from rlhf_cli.training.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
@@ -109,8 +109,8 @@ def dry_run(
     rows += describe_images(bundle, config.model)
     rows += describe_tax_text(load_tax_text(config.tax, config.data, bundle, context_length(architecture), None, data))
     rows += describe_check(config, data.train, bundle.tokenizer)
+    Display(details_stream(), "none", config.stage).table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
     display = Display(sys.stdout, "none", config.stage)
-    display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
     show_inputs(display, FIRST_ROW, training_inputs(data, bundle.tokenizer, config.HAS_SCORE_HEAD))
     few_steps(length_in_epochs(config, num_rows, world_size))
     finish_dry_run(choice, unplanned, requested, resolver, workload.dtype)

@@ -105,12 +105,20 @@ def test_a_finished_stage_rejects_an_unused_option_before_another_stage_runs(tra
 
 @pytest.mark.slow
 def test_a_run_cannot_be_extended_while_its_input_is_replaced(trained_project, run_sh, capsys):
-    words = ["stages.rm.train.max_steps=3", "stages.ppo.resume=auto", "stages.ppo.ppo.num_iterations=2"]
+    words = ["stages.rm.train.max_steps=3", "stages.ppo.resume=auto", "stages.ppo.ppo.num_iterations=3"]
     assert run_sh(*words, "--dry-run", plans=False) == 2
     assert "stages.ppo.resume=redo" in capsys.readouterr().err
     on_ppo = "stages.raft.model.path=runs/tiny/ppo"
     assert run_sh(on_ppo) == 0
     assert run_sh(on_ppo, *words[1:], "stages.raft.resume=auto", "--dry-run", plans=False) == 2
+
+
+def details(messages):
+    """Return the content of the file that a dry run has named, and delete it."""
+    path = Path(re.search(r"(?m)^details: (.*)$", messages)[1])
+    text = path.read_text(encoding="utf-8")
+    path.unlink()
+    return text
 
 
 def plan_rows(output, stage):
@@ -137,11 +145,11 @@ def test_a_plan_from_stand_ins_equals_the_plan_from_trained_models(
     expected = {}
     for stage in stages:
         assert run_sh(*words, f"stages.{stage}.run_dir=other", "--dry-run") == 0
-        expected[stage] = plan_rows(capsys.readouterr().out, stage)
+        expected[stage] = plan_rows(details(capsys.readouterr().err), stage)
         assert len(expected[stage]) > 5
     Path("runs").rename("gone")
     assert run_sh(*words, "--dry-run") == 0
-    output = capsys.readouterr().out
+    output = details(capsys.readouterr().err)
     assert {stage: plan_rows(output, stage) for stage in stages} == expected
     assert not Path("runs").exists()
 
@@ -163,19 +171,30 @@ def test_the_size_for_8_gpus_is_planned_from_a_config_alone(has_vllm, new_projec
     monkeypatch.setattr("shutil.disk_usage", lambda path: mock.Mock(free=420 * 2**30))  # enough for each stage alone
     qwen3_8b = Qwen3Config(intermediate_size=12288, num_hidden_layers=36, num_key_value_heads=8)
     write_model(Path("base"), qwen3_8b)
+    monkeypatch.setattr("rlhf_cli.common.wrapping.terminal_width", lambda stream: 80)
+    monkeypatch.setattr("rlhf_cli.common.messages.terminal_width", lambda stream: 80)
+    capsys.readouterr()
+    files = sorted(new_project.rglob("*"))
     assert run_sh("size=gpus8", "stages.sft.model.path=base", "--dry-run") == 0
     output, messages = capsys.readouterr()
+    assert sorted(new_project.rglob("*")) == files
+    assert len((output + messages).splitlines()) < 100
+    assert output.count("the first row to train on") == 2
+    assert "evaluation rows" not in messages
     assert "has passed its checks" not in output
+    assert "no other problem" not in output
+    in_file = details(messages)
+    assert in_file.count("on GPUs of 40 GiB") == in_file.count("automatic values") == 4
     rows = re.findall(r"(?m)^(\w+) +\d\d of 80 GiB( without vLLM)? +[\d.]+ GiB +\d+ (?:min|h)", output)
     label = " without vLLM" if has_vllm else ""
     assert rows == [("sft", ""), ("rm", ""), ("ppo", label), ("raft", label)]
-    total = float(re.search(r"chain needs ([\d.]+) GiB", messages)[1])
+    total = float(re.search(r"chain needs\s([\d.]+) GiB", messages)[1])
     assert total == pytest.approx(15.3 + 0.1 + 14.1 + 397, abs=1.5), "SFT's model, the reward models and PPO's peak"
-    assert "8,190,735,360" in output  # the published number of parameters
+    assert "8,190,735,360" in in_file  # the published number of parameters
     assert output.count("on GPUs of 80 GiB, it fits") == 4
     guide = (ROOT / "docs/guides/eight-gpus.md").read_text(encoding="utf-8")
     documented = re.findall(r"(?m)^\| `\w+` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", guide)
-    planned = re.findall(r"(?s)one checkpoint +│ ([\d.]+) GiB.*?disk space +│ ([\d.]+) GiB(?: to ([\d.]+))?", output)
+    planned = re.findall(r"(?s)one checkpoint +│ ([\d.]+) GiB.*?disk space +│ ([\d.]+) GiB(?: to ([\d.]+))?", in_file)
     assert len(planned) == 4
     for row, (checkpoint, least, most) in zip(documented, planned, strict=True):
         sizes = [float(size) for size in (checkpoint, least, most or least)]

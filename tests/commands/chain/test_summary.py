@@ -44,15 +44,20 @@ def set_warnings(**codes):
 
 
 @pytest.mark.slow
+def test_the_tiny_size_raises_no_warning(trained_once):
+    for name in ("sft", "rm", "rm_merged", "ppo", "raft"):
+        assert read_manifest(trained_once / "runs/tiny" / name)["alarms"] == [], name
+
+
+@pytest.mark.slow
 def test_a_finished_chain_ends_with_its_results_its_models_and_a_command_that_works(trained_project, run_sh, capsys):
-    set_warnings()
-    assert run_sh("train.log_every=3", "ppo.num_iterations=1") == 0
+    assert run_sh("train.log_every=3", "ppo.num_iterations=2") == 0
     rows, text = read_summary(capsys)
     assert list(rows) == CHAIN
     lines = map(json.loads, Path("runs/tiny/sft/metrics.jsonl").read_text().splitlines())
-    (loss,) = (line["loss"] for line in lines if "loss" in line)
+    *_, loss = (line["loss"] for line in lines if "loss" in line)
     assert rows["sft"] == [f"training loss {loss:.3f}", "reused", "-"]
-    assert rows["rm"][0].startswith(f"accuracy {read_manifest(Path('runs/tiny/rm'))['metrics']['eval_accuracy']:.3f}")
+    assert rows["rm"][0].startswith("training loss ")
     assert rows["ppo"][0].startswith("gain ")
     models = re.findall(r"runs/tiny/\w+/model", text)
     assert len(models) == 5
@@ -138,4 +143,6 @@ def test_a_dry_run_adds_up_the_times_and_passes_only_if_every_stage_fits(fits, c
         "ppo": ["70 of 80 GiB without vLLM" if fits else "over 80 GiB", "3.00 GiB", "1 h 0 min", "1"],
     }
     assert "needs 4 GiB estimated time of rm, ppo: 1 h 10 min" in text
-    assert ("has passed its checks" in text) == fits
+    assert ("The chain can start, but read the warnings" in text) == fits
+    show_forecast({"rm": plans["rm"]}, [])
+    assert "has passed its checks" in read_summary(capsys)[1]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -36,7 +35,7 @@ from rlhf_cli.reward.source import response_format
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine, choose_engine
 from rlhf_cli.training.plan import fit
-from rlhf_cli.training.plan.choice import finish_dry_run, plan_dry_run, plan_run
+from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.training.plan.disk import describe_disk
 from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.training.plan.reward_models import expect_lengths
@@ -152,7 +151,7 @@ def show_plan(
         rows.append(describe_limit(config.logging.max_rollouts_mb))
     rows = [(name, with_stage(text)) for name, text in rows]
     command = command_name(config)
-    display = Display(sys.stdout, "none", command)
+    display = Display(details_stream(), "none", command)
     display.table(f"rlhf {command} --dry-run: nothing was started", rows)
     samples = placeholder_samples(config.reward.sources, prompts.train, format, episode)
     if prompts.eval:  # a source may apply only to these
