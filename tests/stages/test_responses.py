@@ -436,7 +436,7 @@ def test_the_table_in_the_terminal_and_on_the_page(
     write_report([run_dir], tmp_path / "page.html")
     page = (tmp_path / "page.html").read_text()
     assert ["", "a", "b", "c"] in cells(page)
-    assert "run: policies compared" in texts(page, "caption")
+    assert any(caption.startswith("run: policies compared") for caption in texts(page, "caption"))
     assert {"the <b>floor</b>", "<script>"} <= {text.strip() for text in texts(page, "div")}
     (run_dir / "evaluation.json").write_text('{"policies": 3}')
     write_report([run_dir], tmp_path / "page.html")

@@ -10,7 +10,7 @@ from rlhf_cli.commands.report.conditions import GainConditions, gain_conditions
 from rlhf_cli.commands.report.curves import list_names
 from rlhf_cli.commands.report.legend import Legend
 from rlhf_cli.commands.report.ranking import Ranking, Setting, prompt_gains, ranking_table
-from rlhf_cli.commands.report.runs import RunRecord, attempt, read_samples
+from rlhf_cli.commands.report.runs import RunRecord, attempt, read_samples, with_scale
 from rlhf_cli.common.stats.means import Z_95, mean_over_seeds, t_quantile
 from rlhf_cli.options.schema.stages.info import EVAL_REWARD, KL
 from rlhf_cli.reporting.analysis.stored import evaluation_files
@@ -44,7 +44,9 @@ def comparison_blocks(ranking: Ranking | None, policies: Sequence[RunRecord], le
 
 
 def _block(heading: str, settings: list[Setting], charts: Sequence[Chart]) -> Block:
-    return Block(heading, settings, ranking_table(settings), [chart for chart in charts if chart.curves])
+    table = ranking_table(settings)
+    caption = with_scale(table.caption, [run for setting in settings for run in setting.runs])
+    return Block(heading, settings, table._replace(caption=caption), [chart for chart in charts if chart.curves])
 
 
 def _group_by_conditions(runs: Sequence[RunRecord]) -> dict[GainConditions, list[RunRecord]]:
@@ -65,7 +67,7 @@ def _gain_chart(runs: Sequence[RunRecord], conditions: GainConditions, legend: L
         if (points := _gain_points(run, conditions.measure))
     ]
     title = f"Held-out gain in {measure_name(conditions.measure)}"
-    note = "bands: 95% intervals"
+    note = with_scale("bands: 95% intervals", runs)
     return Chart(title, "iteration", "gain over the initial policy", curves, note=note)
 
 

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
-from rlhf_cli.options.schema.reward import OWN_MOMENTS, source_labels
+from rlhf_cli.options.schema.reward import source_labels
 from rlhf_cli.options.schema.source_options import MODELS
 from rlhf_cli.runs.input_files import code_digests, recorded_inputs
 
@@ -48,10 +49,17 @@ class GainConditions(NamedTuple):
 
 
 class Source(NamedTuple):
-    """A reward source. label: its name on the page; identity: equal for sources that give the same scores."""
+    """A reward source.
+
+    Attributes:
+        label: Its name on the page.
+        identity: Equal for sources that give the same scores.
+        scale: As `RunRecord.reward_scale` for a reward model, and otherwise "".
+    """
 
     label: str
     identity: str
+    scale: str
 
 
 def content_of(run: RunRecord, option: str, path: object) -> str:
@@ -92,7 +100,6 @@ def sampling_options(run: RunRecord) -> str:
 def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     """A run's sources by name. is_total: the stored scores include the weight and the clipping."""
     defaults = to_dict(RewardSourceConfig())
-    normalizes = run.settings.get("reward.normalize") and run.settings.get("reward.moments") not in OWN_MOMENTS
     stored = with_reasoning_shown(run.path, {"reward": {"sources": run.sources}})["reward"]["sources"]
     sources = {}
     for number, (name, label) in enumerate(source_labels(run.sources).items()):
@@ -101,11 +108,35 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
         if source["type"] not in ("model", "classifier"):
             del options["max_length"]  # its default has changed
         options["content"] = content_of(run, f"reward.sources[{number}].path", source["path"])
-        options["normalized"] = bool(normalizes and source["type"] in ("model", "classifier"))
+        options["normalized"] = run.normalizes_models and source["type"] in MODELS
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):
             options["total"] = [source["weight"], run.settings.get("reward.clip")]
-        sources[name] = Source(label, _as_key(options))
+        sources[name] = Source(label, _as_key(options), run.reward_scale if source["type"] in MODELS else "")
     return sources
+
+
+def independent_sources(run: RunRecord, trained: RunRecord, outdated: Outdated) -> list[str]:
+    """Name the sources of `run` that have neither trained nor selected the policy of `trained`. Skips penalties."""
+    select_by = trained.settings.get("eval.select_by")
+    used: set[object] = set()
+    for name, weight, origins in _origins(trained, outdated):
+        if weight or name == select_by:
+            used |= origins
+    return [name for name, weight, origins in _origins(run, outdated) if weight >= 0 and used.isdisjoint(origins)]
+
+
+def _origins(run: RunRecord, outdated: Outdated) -> Iterator[tuple[str, float, set[object]]]:
+    """Yield each source's name, weight and origins. Other options, an edit or a merge leave it an origin in common."""
+    made_by = {named.option: named.run_dir for named, _ in outdated.inputs(run.path)}
+    for number, (name, source) in enumerate(zip(source_labels(run.sources), run.sources, strict=True)):
+        option = f"reward.sources[{number}].path"
+        origins: set[object] = {(source.get("type"), source.get("function"), source.get("model") or source.get("url"))}
+        if source.get("type", "model") in MODELS:
+            origins = {content_of(run, option, source.get("path"))}
+            if run_dir := made_by.get(option):
+                adapters = [named.run_dir for named, _ in outdated.inputs(run_dir) if named.option == "merge.adapter"]
+                origins |= {run_dir, *filter(None, adapters)}
+        yield name, source.get("weight", 1), origins
 
 
 def selected_measure(run: RunRecord) -> str:

@@ -23,6 +23,8 @@ from typing import NamedTuple
 
 from rlhf_cli.commands.report.conditions import (
     Conditions,
+    Source,
+    independent_sources,
     initial_policy,
     reward_sources,
     sampling_options,
@@ -55,19 +57,20 @@ class Track:
     """The measurements of one reward source along one run.
 
     Attributes:
-        source: The label of the source.
         run: The training run, if it is known and has not been replaced since.
         curve: The points of a best-of-n curve, which has no steps.
         scored_in: The run that made this curve.
+        is_independent: The source has neither trained nor selected the policy of `run`.
     """
 
     name: str
-    source: str
+    source: Source
     conditions: Conditions
     run: RunRecord | None = None
     steps: dict[int, Measurement] = field(default_factory=dict)
     curve: list[Point] = field(default_factory=list)
     scored_in: Path | None = None
+    is_independent: bool = False
 
 
 def gain_charts(
@@ -78,7 +81,7 @@ def gain_charts(
     names_by_path = {run.path: run.name for run in runs}
     remarks: list[str] = []
     curves: dict[Conditions, list[tuple[Track, Curve]]] = {}
-    groups = _group_seeds(_read_tracks(runs, outdated, remarks))
+    groups = _group_seeds(read_tracks(runs, outdated, remarks))
     for group in groups:
         name = _label(group, groups)
         steps = _common_steps(group)
@@ -92,9 +95,9 @@ def gain_charts(
     charts = []
     first_of_source: dict[str, Conditions] = {}
     for conditions, drawn in sorted(curves.items(), key=lambda entry: -len(entry[1])):
-        source = drawn[0][0].source
+        source, _, scale = drawn[0][0].source
         lines = [curve for _, curve in drawn]
-        y_label = f"gain in {source} over the initial policy"
+        y_label = f"gain in {source} over the initial policy" + (f" ({scale} scale)" if scale else "")
         note = f"{len(conditions.prompts):,} prompts; bands: ± 1 standard error"
         charts.append(Chart(f"Gain in {source}", "√KL to the initial policy (KL in nats)", y_label, lines, note=note))
         first = first_of_source.setdefault(source, conditions)
@@ -152,7 +155,8 @@ def _label(group: Sequence[Track], groups: Sequence[Sequence[Track]]) -> str:
 # --- reading
 
 
-def _read_tracks(runs: Sequence[RunRecord], outdated: Outdated, remarks: list[str]) -> list[Track]:
+def read_tracks(runs: Sequence[RunRecord], outdated: Outdated, remarks: list[str]) -> list[Track]:
+    """Read the tracks of all runs, and add to `remarks` those that cannot be drawn."""
     listed = {run.path: run for run in runs}
 
     @cache
@@ -172,7 +176,8 @@ def _read_tracks(runs: Sequence[RunRecord], outdated: Outdated, remarks: list[st
             first.steps = track.steps | first.steps
     tracks = list(merged.values())
     covered = {track.run.path for track in tracks if track.run}
-    tracks += [track for run in runs if run.is_rl and run.path not in covered for track in read(_of_training, run)]
+    of_training = partial(_of_training, outdated)
+    tracks += [track for run in runs if run.is_rl and run.path not in covered for track in read(of_training, run)]
     tracks.sort(key=lambda track: str(track.run and track.run.manifest.get("started")))
     for run in (run for run in finished if "best_of_n" in run.score_summary):
         best_of_n = read(partial(_of_best_of_n, find_run), run)
@@ -213,7 +218,7 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
             kl = as_number(evaluation["policies"][policy].get("kl"))
             if kl is None:
                 continue
-            track = Track(policy, source.label, conditions)
+            track = Track(policy, source, conditions)
             step = 1  # of a model from elsewhere, which is a single point
             if origin := evaluation["origins"].get(policy):
                 step = int(origin["step"])
@@ -222,11 +227,12 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
                 is_replaced = path in outdated.replaced_parents(run.path)
                 track.name = f"{trained.name} (replaced)" if is_replaced else trained.name
                 track.run = trained if trained.config and not is_replaced else None
+                track.is_independent = name in independent_sources(run, trained, outdated)
             track.steps[step] = Measurement(kl, _paired(prompts, prompt_means(policy, name), before))
             yield track
 
 
-def _of_training(run: RunRecord) -> Iterator[Track]:
+def _of_training(outdated: Outdated, run: RunRecord) -> Iterator[Track]:
     """The tracks of an RL run's own evaluations, if it has a source that it was not trained on."""
     if all(source.get("weight") != 0 for source in run.sources) or not run.has_one_reward:
         return
@@ -239,7 +245,8 @@ def _of_training(run: RunRecord) -> Iterator[Track]:
         conditions = Conditions(initial_policy(run), frozenset(prompts), sampling_options(run), source.identity)
         scores = {step: [response.by_source.get(name) for response in stored[step]] for step in stored}
         steps = {step: Measurement(kls[step], _paired(prompts, scores[step], scores[0])) for step in stored}
-        yield Track(run.name, source.label, conditions, run, steps)
+        is_independent = name in independent_sources(run, run, outdated)
+        yield Track(run.name, source, conditions, run, steps, is_independent=is_independent)
 
 
 def _of_best_of_n(find_run: FindRun, run: RunRecord) -> Iterator[Track]:
@@ -258,4 +265,4 @@ def _of_best_of_n(find_run: FindRun, run: RunRecord) -> Iterator[Track]:
             gains = [(point["kl"], point["gain"][name]) for point in curve["points"]]
             points = [Point(math.sqrt(kl), gain["mean"], gain["stderr"]) for kl, gain in gains]
             label = f"{run.name} (n ≤ {curve['points'][-1]['n']})"
-            yield Track(label, source.label, conditions, curve=points, scored_in=run.path)
+            yield Track(label, source, conditions, curve=points, scored_in=run.path)

@@ -5,20 +5,22 @@ A model is recommended only among runs whose gains can be compared, so each such
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
 from rlhf_cli.commands.report.chain import ChainBox
+from rlhf_cli.commands.report.conditions import initial_policy
 from rlhf_cli.commands.report.curves import list_names
+from rlhf_cli.commands.report.gains import read_tracks
 from rlhf_cli.commands.report.outdated import Outdated, shown_path
 from rlhf_cli.commands.report.ranking import RankedGroup, Ranking, Setting, describe_differences, is_positive
 from rlhf_cli.commands.report.responses import ResponseTable, before_and_after
 from rlhf_cli.commands.report.results import key_change
 from rlhf_cli.commands.report.runs import RunRecord
 from rlhf_cli.common.notices import affecting_result, stored_notices
-from rlhf_cli.common.stats.means import mean_over_seeds
+from rlhf_cli.common.stats.means import Mean, mean_over_seeds
 from rlhf_cli.options.schema.reward import source_labels
 from rlhf_cli.options.schema.stages.info import CONTINUED
 from rlhf_cli.reporting.tables import measure_name, with_interval
@@ -62,7 +64,7 @@ def recommend(
     ranked = {run.name for group in ranking.groups for setting in group.settings for run in setting.runs}
     if others := [run for run in final if run.name not in ranked]:
         limits.append(_not_compared(others))
-    return [_of_group(group, outdated) for group in ranking.groups], [*limits, *notes]
+    return [_of_group(group, runs, outdated) for group in ranking.groups], [*limits, *notes]
 
 
 def _not_compared(runs: Sequence[RunRecord]) -> str:
@@ -93,7 +95,7 @@ def _of_only_model(run: RunRecord, outdated: Outdated) -> Recommendation:
     return Recommendation("", "The final model is", _model_path(run), result, remarks, before_and_after(run))
 
 
-def _of_group(group: RankedGroup, outdated: Outdated) -> Recommendation:
+def _of_group(group: RankedGroup, runs: Sequence[RunRecord], outdated: Outdated) -> Recommendation:
     best = group.settings[0]
     assert best.gain is not None
     run = _best_seed(best)
@@ -108,16 +110,37 @@ def _of_group(group: RankedGroup, outdated: Outdated) -> Recommendation:
     is_clear = best.is_sound and is_positive(best.gain)
     advice = "Use" if is_clear else "No clear gain; the best candidate is"
     caveats = list(_caveats(run, outdated))
+    independent = _independent_gains(run, runs, outdated)
+    if unconfirmed := [name for name, gain in independent.items() if not is_positive(gain)]:
+        caveats.insert(0, f"There is no clear gain in {', '.join(unconfirmed)}.")
+    if any(is_positive(gain._replace(mean=-gain.mean)) for gain in independent.values()):
+        advice = "An independent reward fell; check"
     if not _has_weights(run):
         advice = "The weights are missing; the best run was"
     if not best.is_sound:
         advice = "Training collapsed or failed; check"
         unsound = [other.name for other in best.runs if other.has_collapsed or other.status == "failed"]
         caveats.insert(0, f"Of the runs with this setting, these collapsed or failed: {', '.join(unsound)}.")
-    result = f"{with_interval(best.gain)} in held-out {measure} over {_initial_model(run)}"
-    remarks = [_describe_interval(best, run), _describe_reward(run), *verdict, *caveats]
+    gains = [f"{with_interval(gain)} in {name}" for name, gain in independent.items()]
+    gains.append(f"{with_interval(best.gain)} in held-out {measure}")
+    result = f"{' and '.join(gains)} over {_initial_model(run)}"
+    remarks = [_describe_reward(run, independent), _describe_interval(best, run, measure), *verdict, *caveats]
     responses = before_and_after(run)
     return Recommendation(scope, advice, _model_path(run), result, remarks, responses, is_clear and not caveats)
+
+
+def _independent_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> dict[str, Mean]:
+    """Return the gains of a run's result in the rewards that have neither trained nor selected it, by name."""
+    if run.delivers_average:  # an evaluation may be of the average or of the last policy
+        return {}
+    gains = {}
+    for track in read_tracks([run, *(other for other in runs if other.comparison)], outdated, []):
+        is_of_run = track.run is run and track.conditions.initial_policy == initial_policy(run)
+        measured = track.steps.get(run.delivered) if is_of_run and track.is_independent else None
+        if measured and (gain := mean_over_seeds([measured.gains])):
+            label, _, scale = track.source
+            gains[f"{label} ({scale} scale)" if scale else label] = gain
+    return gains
 
 
 def _best_seed(setting: Setting) -> RunRecord:
@@ -129,19 +152,23 @@ def _best_seed(setting: Setting) -> RunRecord:
     return max(measured, key=merit)
 
 
-def _describe_interval(setting: Setting, run: RunRecord) -> str:
+def _describe_interval(setting: Setting, run: RunRecord, measure: str) -> str:
     num_prompts = len(set.intersection(*map(set, setting.gains.values())))
-    text = f"The range is a 95% interval on {num_prompts:,} held-out prompts."
+    text = f"Ranges are 95% intervals; {measure} is measured on {num_prompts:,} held-out prompts."
     own = mean_over_seeds([setting.gains[run.seed]])
     if len(setting.gains) > 1 and own is not None:
-        text += f" The gain is the mean of {len(setting.gains)} seeds, with this run at {own.mean:+.3f}."
+        text += f" Its gain is the mean of {len(setting.gains)} seeds, with this run at {own.mean:+.3f}."
     return text
 
 
-def _describe_reward(run: RunRecord) -> str:
-    if run.settings.get("eval.select_by"):
-        return f"It is measured by {_reward_name(run)} (eval.select_by)."
-    return f"It is measured by the training reward ({_reward_name(run)}), so check it with an independent one."
+def _describe_reward(run: RunRecord, independent: Collection[str]) -> str:
+    select_by = run.settings.get("eval.select_by")
+    scale = f", on the {run.reward_scale} scale" if run.reward_scale else ""
+    reward = f"{select_by} (eval.select_by)" if select_by else f"the training reward ({_reward_name(run)}){scale}"
+    text = f"The held-out gain is measured by {reward}."
+    if independent:
+        return f"The run was not trained on {' or '.join(independent)}. {text}"
+    return text if select_by else f"{text} Check it with an independent reward."
 
 
 def _caveats(run: RunRecord, outdated: Outdated) -> Iterator[str]:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import datetime
 from statistics import fmean
 
-from rlhf_cli.commands.report.runs import Group, RunRecord, entries
+from rlhf_cli.commands.report.runs import Group, RunRecord, entries, with_scale
 from rlhf_cli.options.schema.stages.info import DISTINCT_2, EVAL_REWARD, KL, LENGTH, REWARD
 from rlhf_cli.reporting.plots import Point, as_number
 from rlhf_cli.reporting.score_tables import score_tables
@@ -124,13 +124,9 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
     by_stage: dict[str, list[RunRecord]] = {}  # each has its own metrics
     for run in runs_in("supervised"):
         by_stage.setdefault(run.stage, []).append(run)
+    caption = "Policies: held-out metrics of the result, or the latest ones (± standard error; KL in nats per response)"
     tables = [
-        _table(
-            "Policies: held-out metrics of the result, or the latest ones (± standard error; KL in nats per response)",
-            policies,
-            runs_in("policies"),
-            words=3,
-        ),
+        _table(with_scale(caption, runs_in("policies")), policies, runs_in("policies"), words=3),
         _table("Students: latest metrics (± standard error; nats per token)", students, runs_in("students"), words=3),
         *(
             _table(f"{stage}: latest metrics (± standard error, or a 95% interval)", supervised, group, words=3)
@@ -138,7 +134,7 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         ),
         _table("Other stages", others, runs_in("others"), words=4),
     ]
-    tables += [run.comparison for run in runs if run.comparison is not None]
+    tables += [table._replace(caption=with_scale(table.caption, [run])) for run in runs if (table := run.comparison)]
     for run in runs:
         tables += [table._replace(caption=f"{run.name}: {table.caption}") for table in score_tables(run.score_summary)]
     return [table for table in tables if table.rows]

@@ -22,6 +22,8 @@ from rlhf_cli.errors import DataError, RlhfError, message
 from rlhf_cli.options.schema import flatten, public
 from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.reward import OWN_MOMENTS
+from rlhf_cli.options.schema.source_options import MODELS
 from rlhf_cli.options.schema.stages.info import Panel
 from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
@@ -163,6 +165,17 @@ class RunRecord(RunMetrics):
         return self.has_one_reward and (not is_constant or any(map(self.settings.get, options)))
 
     @property
+    def normalizes_models(self) -> bool:
+        return bool(self.settings.get("reward.normalize")) and self.settings.get("reward.moments") not in OWN_MOMENTS
+
+    @property
+    def reward_scale(self) -> str:
+        """The scale of its reward models' scores; "" without a reward model."""
+        if not any(source.get("type", "model") in MODELS for source in self.sources):
+            return ""
+        return "normalized" if self.normalizes_models else "raw"
+
+    @property
     def has_collapsed(self) -> bool:
         return has_collapsed(self.manifest)
 
@@ -207,6 +220,12 @@ class RunRecord(RunMetrics):
         """That of the model which a finished run has made, and which need not be the last one; else the newest."""
         final = [self.final_metrics[name] for name in names if name in self.final_metrics]
         return next(iter(final or [point.y for point in self.series(*names)[-1:]]), None)
+
+
+def with_scale(text: str, runs: Iterable[RunRecord]) -> str:
+    """Add the scale of the runs' reward models to a caption, since one gain has different numbers on the two scales."""
+    scales = " or ".join(sorted({run.reward_scale for run in runs} - {""}))
+    return f"{text}; reward models on their {scales} scale" if scales else text
 
 
 def find_runs(places: Sequence[Path]) -> list[Path]:

@@ -3,6 +3,7 @@
 import math
 
 import pytest
+import yaml
 
 from rlhf_cli.commands.report.comparison import comparison_blocks
 from rlhf_cli.commands.report.curves import chart_groups
@@ -10,7 +11,9 @@ from rlhf_cli.commands.report.legend import Legend
 from rlhf_cli.commands.report.page import render
 from rlhf_cli.commands.report.ranking import labeled_settings, rank_settings
 from rlhf_cli.commands.report.runs import find_runs, read_runs
-from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.runs.input_files import as_entry, record_inputs
+from rlhf_cli.store.manifest import update_manifest
 from tests.support.chromium import chromium
 from tests.support.report_cases import RM, SFT, make_run, parsed
 
@@ -70,6 +73,69 @@ def test_the_best_model_comes_first_with_its_own_responses(tmp_path, monkeypatch
     assert "+1.200 (0.975 to 1.425) in held-out reward over start" in words(section)
     assert "iteration 2 of 4" in words(section)
     assert exchanges(section) == ["p1", "1 after 0", "1 after 2", "p2", "2 after 0", "2 after 2"]
+
+
+def recorded(place):
+    config = yaml.safe_load((place / "config.yaml").read_text())
+    update_manifest(place, made_from=as_entry(place, record_inputs(config, {}), {}))
+    return place
+
+
+def evaluated(run, source, gains, step=4, baseline="start"):
+    """Evaluate a policy of `run` with one source, whose name is gold."""
+    options = {"evaluate": {"policies": [baseline, str(run)]}, "reward": {"sources": [source | {"name": "gold"}]}}
+    place = make_run(run.with_name("evaluation"), "evaluate", [], **options)
+    rows = [
+        {"prompt": f"p{i}", "response": "r", "policy": policy, "sample": 0, "score": BEFORE[i] + added}
+        for i, gain in enumerate(gains)
+        for policy, added in ((baseline, 0), (str(run), gain))
+    ]
+    write_rows(place / "responses.jsonl", rows)
+    evaluation = {"samples_per_prompt": 1, "policies": {baseline: {"kl": 0}, str(run): {"kl": 1}}, "win_rates": {}}
+    write_json(place / "evaluation.json", evaluation | {"origins": {str(run): {"run_dir": str(run), "step": step}}})
+    recorded(place)
+
+
+@pytest.mark.parametrize(
+    ("gains", "expected", "result"),
+    [
+        (LARGE, "Use a/model", "+1.200 (0.975 to 1.425) in gold and +0.200 (0.070 to 0.330) in held-out reward"),
+        ([1, -1, 1, -1], "Use a/model", "There is no clear gain in gold."),
+        ([-gain for gain in LARGE], "An independent reward fell; check a/model", "-1.200 (-1.425 to -0.975) in gold"),
+    ],
+)
+def test_the_headline_uses_an_independent_evaluation(gains, expected, result, tmp_path, monkeypatch):
+    evaluated(trained(tmp_path / "a", SMALL), {"type": "function", "function": "truth"}, gains)
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == [expected]
+    assert result in words(section)
+    assert "Check it with an independent reward" not in words(section)
+    assert ("clear" in next(section.iter("article")).get("class")) == (gains == LARGE)
+
+
+@pytest.mark.parametrize(
+    ("source", "options"),
+    [
+        ({"path": "rm", "max_length": 8}, {}),
+        ({"path": "other"}, {"step": 2}),
+        ({"path": "other"}, {"baseline": "elsewhere"}),
+        ({"path": "other", "weight": -1}, {}),
+    ],
+    ids=["training reward", "other policy", "other baseline", "penalty"],
+)
+def test_other_evaluations_do_not_confirm_a_gain(source, options, tmp_path, monkeypatch):
+    evaluated(trained(tmp_path / "a", SMALL, reward={"normalize": True}), source, LARGE, **options)
+    text = words(first_screen(tmp_path, monkeypatch))
+    assert "gold" not in text
+    assert "Check it with an independent reward" in text
+
+
+def test_a_gain_has_the_name_of_its_scale(tmp_path, monkeypatch):
+    evaluated(trained(tmp_path / "a", SMALL, reward={"normalize": True}), {"path": "rm"}, LARGE)
+    assert "normalized scale" in words(first_screen(tmp_path, monkeypatch))
+    captions = map(words, parsed(render(read_runs(find_runs([tmp_path])))).iter("caption"))
+    scales = {caption.split()[0]: caption.split()[-2] for caption in captions if caption.endswith(" scale")}
+    assert scales == {"Held-out": "normalized", "Policies:": "normalized", "evaluation:": "raw"}
 
 
 def test_no_model_is_recommended_across_rewards(tmp_path, monkeypatch):
