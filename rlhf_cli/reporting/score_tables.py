@@ -61,7 +61,8 @@ def _accuracy_table(caption: str, entries: list[Summary]) -> Table:
         ]
         for entry in entries
     ]
-    return Table(caption, ["subset", "prompts", "accuracy", "ties\nwrong", "longer\nwins", "shorter\nwins"], rows)
+    head = ["subset", "prompts", "accuracy", "accuracy if\nties fail", "longer\nwins", "shorter\nwins"]
+    return Table(caption, head, rows)
 
 
 def _measuring_sources(curve: Summary) -> list[str]:

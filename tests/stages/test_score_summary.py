@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from rlhf_cli.data.parse.benchmarks import BENCHMARK
+from rlhf_cli.reporting.score_tables import score_tables
 from rlhf_cli.reward.quality.best_of_n import selection_chances
 from rlhf_cli.stages.score.summary import make_summary, summary_metrics
 
@@ -42,6 +43,11 @@ def test_pairs_by_subset():
         ("(none)", 1, [0, 0, 1, 0]),
         ("x", 1, [0.75, 0.5, 1, 0]),
     ]
+
+
+def test_the_accuracy_without_ties_is_labeled_as_an_accuracy():
+    (table,) = score_tables(summary_of(pair("a", 1, 0), pair("b", 1, 1)))
+    assert dict(zip(table.head, table.rows[0], strict=True))["accuracy if\nties fail"] == "50.0"
 
 
 def test_repeating_rows_does_not_narrow_an_interval():
