@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt
@@ -116,27 +116,35 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
 
 
 def independent_sources(run: RunRecord, trained: RunRecord, outdated: Outdated) -> list[str]:
-    """Name the sources of `run` that have neither trained nor selected the policy of `trained`. Skips penalties."""
+    """Name the sources of `run` in which higher is better, and that have neither trained nor selected `trained`."""
     select_by = trained.settings.get("eval.select_by")
-    used: set[object] = set()
-    for name, weight, origins in _origins(trained, outdated):
-        if weight or name == select_by:
+    used: set[object] = {("environment", "", None)}  # which a run trains on without listing it
+    for name, source, origins in _origins(trained, outdated):
+        if source.get("weight", 1) or name == select_by:
             used |= origins
-    return [name for name, weight, origins in _origins(run, outdated) if weight >= 0 and used.isdisjoint(origins)]
+    candidates = _origins(run, outdated)
+    return [name for name, source, origins in candidates if _is_higher_better(source) and used.isdisjoint(origins)]
 
 
-def _origins(run: RunRecord, outdated: Outdated) -> Iterator[tuple[str, float, set[object]]]:
-    """Yield each source's name, weight and origins. Other options, an edit or a merge leave it an origin in common."""
+def _is_higher_better(source: Mapping[str, Any]) -> bool:
+    """With weight 0, a function, server or classifier may log anything, such as a length or toxicity."""
+    weight: float = source.get("weight", 1)
+    return weight > 0 or (weight == 0 and source.get("type") not in ("function", "http", "classifier"))
+
+
+def _origins(run: RunRecord, outdated: Outdated) -> Iterator[tuple[str, Mapping[str, Any], set[object]]]:
+    """Yield each source's name, options and origins. Other options, an edit or a merge leave an origin in common."""
     made_by = {named.option: named.run_dir for named, _ in outdated.inputs(run.path)}
     for number, (name, source) in enumerate(zip(source_labels(run.sources), run.sources, strict=True)):
         option = f"reward.sources[{number}].path"
-        origins: set[object] = {(source.get("type"), source.get("function"), source.get("model") or source.get("url"))}
+        function = (source.get("function") or "").rpartition(".")[2]
+        origins: set[object] = {(source.get("type"), function, source.get("model") or source.get("url"))}
         if source.get("type", "model") in MODELS:
             origins = {content_of(run, option, source.get("path"))}
             if run_dir := made_by.get(option):
                 adapters = [named.run_dir for named, _ in outdated.inputs(run_dir) if named.option == "merge.adapter"]
                 origins |= {run_dir, *filter(None, adapters)}
-        yield name, source.get("weight", 1), origins
+        yield name, source, origins
 
 
 def selected_measure(run: RunRecord) -> str:

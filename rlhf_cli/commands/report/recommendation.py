@@ -111,35 +111,41 @@ def _of_group(group: RankedGroup, runs: Sequence[RunRecord], outdated: Outdated)
     advice = "Use" if is_clear else "No clear gain; the best candidate is"
     caveats = list(_caveats(run, outdated))
     independent = _independent_gains(run, runs, outdated)
-    if unconfirmed := [name for name, gain in independent.items() if not is_positive(gain)]:
-        caveats.insert(0, f"There is no clear gain in {', '.join(unconfirmed)}.")
-    if any(is_positive(gain._replace(mean=-gain.mean)) for gain in independent.values()):
+    if fallen := [name for name, gain in independent if is_positive(gain._replace(mean=-gain.mean))]:
         advice = "An independent reward fell; check"
+        caveats.insert(0, f"There is a clear loss in {', '.join(fallen)}.")
+    elif unconfirmed := [name for name, gain in independent if not is_positive(gain)]:
+        caveats.insert(0, f"There is no clear gain in {', '.join(unconfirmed)}.")
     if not _has_weights(run):
         advice = "The weights are missing; the best run was"
     if not best.is_sound:
         advice = "Training collapsed or failed; check"
         unsound = [other.name for other in best.runs if other.has_collapsed or other.status == "failed"]
         caveats.insert(0, f"Of the runs with this setting, these collapsed or failed: {', '.join(unsound)}.")
-    gains = [f"{with_interval(gain)} in {name}" for name, gain in independent.items()]
+    gains = [f"{with_interval(gain)} in {name}" for name, gain in independent]
     gains.append(f"{with_interval(best.gain)} in held-out {measure}")
     result = f"{' and '.join(gains)} over {_initial_model(run)}"
-    remarks = [_describe_reward(run, independent), _describe_interval(best, run, measure), *verdict, *caveats]
+    names = dict.fromkeys(name for name, _ in independent)
+    remarks = [_describe_reward(run, names), _describe_interval(best, run, measure), *verdict, *caveats]
     responses = before_and_after(run)
     return Recommendation(scope, advice, _model_path(run), result, remarks, responses, is_clear and not caveats)
 
 
-def _independent_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> dict[str, Mean]:
-    """Return the gains of a run's result in the rewards that have neither trained nor selected it, by name."""
+def _independent_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> list[tuple[str, Mean]]:
+    """Return the gains of a run's result in the rewards that have neither trained nor selected it. Names may repeat."""
     if run.delivers_average:  # an evaluation may be of the average or of the last policy
-        return {}
-    gains = {}
-    for track in read_tracks([run, *(other for other in runs if other.comparison)], outdated, []):
-        is_of_run = track.run is run and track.conditions.initial_policy == initial_policy(run)
-        measured = track.steps.get(run.delivered) if is_of_run and track.is_independent else None
+        return []
+    if run.settings.get(run.info.branch_option or ""):  # a gain over model.path would include that of the parent
+        return []
+    evaluated = read_tracks([run, *(other for other in runs if other.comparison)], outdated, [])
+    own = read_tracks([run], outdated, [])  # an evaluation hides these
+    tracks = {track.conditions: track for track in evaluated + own if track.run is run and track.is_independent}
+    gains = []
+    for conditions, track in tracks.items():
+        measured = track.steps.get(run.delivered) if conditions.initial_policy == initial_policy(run) else None
         if measured and (gain := mean_over_seeds([measured.gains])):
             label, _, scale = track.source
-            gains[f"{label} ({scale} scale)" if scale else label] = gain
+            gains.append((f"{label} ({scale} scale)" if scale else label, gain))
     return gains
 
 
@@ -167,7 +173,7 @@ def _describe_reward(run: RunRecord, independent: Collection[str]) -> str:
     reward = f"{select_by} (eval.select_by)" if select_by else f"the training reward ({_reward_name(run)}){scale}"
     text = f"The held-out gain is measured by {reward}."
     if independent:
-        return f"The run was not trained on {' or '.join(independent)}. {text}"
+        return f"This run was not trained on {' or '.join(independent)}. {text}"
     return text if select_by else f"{text} Check it with an independent reward."
 
 

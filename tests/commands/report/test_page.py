@@ -1,5 +1,6 @@
 """What a reader of the report sees: the model to use, a chart for each reward, and runs that a click hides."""
 
+import json
 import math
 
 import pytest
@@ -81,10 +82,10 @@ def recorded(place):
     return place
 
 
-def evaluated(run, source, gains, step=4, baseline="start"):
+def evaluated(run, source, gains, step=4, baseline="start", name="evaluation"):
     """Evaluate a policy of `run` with one source, whose name is gold."""
     options = {"evaluate": {"policies": [baseline, str(run)]}, "reward": {"sources": [source | {"name": "gold"}]}}
-    place = make_run(run.with_name("evaluation"), "evaluate", [], **options)
+    place = make_run(run.with_name(name), "evaluate", [], **options)
     rows = [
         {"prompt": f"p{i}", "response": "r", "policy": policy, "sample": 0, "score": BEFORE[i] + added}
         for i, gain in enumerate(gains)
@@ -120,14 +121,47 @@ def test_the_headline_uses_an_independent_evaluation(gains, expected, result, tm
         ({"path": "other"}, {"step": 2}),
         ({"path": "other"}, {"baseline": "elsewhere"}),
         ({"path": "other", "weight": -1}, {}),
+        ({"type": "function", "function": "toxicity", "weight": 0}, {}),
+        ({"type": "environment"}, {}),
     ],
-    ids=["training reward", "other policy", "other baseline", "penalty"],
+    ids=["training reward", "other policy", "other baseline", "penalty", "only logged", "environment"],
 )
 def test_other_evaluations_do_not_confirm_a_gain(source, options, tmp_path, monkeypatch):
     evaluated(trained(tmp_path / "a", SMALL, reward={"normalize": True}), source, LARGE, **options)
     text = words(first_screen(tmp_path, monkeypatch))
     assert "gold" not in text
     assert "Check it with an independent reward" in text
+
+
+@pytest.mark.parametrize("signs", [(1, -1), (-1, 1)])
+def test_a_source_of_the_same_name_does_not_hide_a_loss(signs, tmp_path, monkeypatch):
+    run = trained(tmp_path / "a", SMALL)
+    for name, sign in zip(("first", "second"), signs, strict=True):
+        evaluated(run, {"type": "function", "function": name}, [sign * gain for gain in LARGE], name=name)
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == ["An independent reward fell; check a/model"]
+    assert "+1.200 (0.975 to 1.425) in gold" in words(section)
+    assert "-1.200 (-1.425 to -0.975) in gold" in words(section)
+
+
+def test_an_evaluation_does_not_hide_a_loss_in_a_source_of_the_run(tmp_path, monkeypatch):
+    sources = [{"path": "rm"}, {"type": "math", "weight": 0}]
+    run = trained(tmp_path / "a", SMALL, logged={"eval_kl": 0.0}, reward={"sources": sources})
+    for file, added in zip(sorted(run.glob("samples/eval_*")), ([0] * 4, [0] * 4, LARGE), strict=True):
+        rows = [json.loads(line) for line in file.read_text().splitlines()]
+        write_rows(file, [row | {"reward/math": -loss} for row, loss in zip(rows, added, strict=True)])
+    evaluated(run, {"path": "rm"}, LARGE)
+    assert advice(first_screen(tmp_path, monkeypatch)) == ["An independent reward fell; check a/model"]
+
+
+def test_a_dotted_name_is_still_the_function_of_training(tmp_path, monkeypatch):
+    evaluated(trained(tmp_path / "a", SMALL, reward=OTHER_REWARD), {"type": "function", "function": "my.brief"}, LARGE)
+    assert "gold" not in words(first_screen(tmp_path, monkeypatch))
+
+
+def test_a_branch_is_not_credited_with_the_gain_of_its_parent(tmp_path, monkeypatch):
+    evaluated(trained(tmp_path / "a", SMALL, ppo={"continue_from": "parent"}), {"path": "other"}, LARGE)
+    assert "gold" not in words(first_screen(tmp_path, monkeypatch))
 
 
 def test_a_gain_has_the_name_of_its_scale(tmp_path, monkeypatch):
