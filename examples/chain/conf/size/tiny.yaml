@@ -12,6 +12,7 @@ stages:
   sft:
     model:
       arch: {hidden_size: 64, num_layers: 1, num_heads: 2}
+    data: {limit: 2000}
     train: {max_steps: 80, global_batch_size: 8} # enough to learn to end a response
   rm:
     data: {limit: 160, validation_split_percentage: 0} # too few pairs to measure an accuracy
