@@ -121,7 +121,7 @@ def test_the_commit_is_that_of_this_checkout_only(tmp_path: Path, monkeypatch: p
     subprocess.run([*git, "init", "-q"], check=True)
     subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "empty"], check=True)
     for folder, is_ours in ((tmp_path / "rlhf_cli", True), (tmp_path / ".venv" / "lib" / "rlhf_cli", False)):
-        monkeypatch.setattr(manifest, "__file__", str(folder / "store" / "runs" / "manifest.py"))
+        monkeypatch.setattr(manifest, "__file__", str(folder / "runs" / "manifest.py"))
         folder.mkdir(parents=True)
         assert (manifest.git_commit() is not None) == is_ours
 
