@@ -328,6 +328,7 @@ def test_zero3_holds_gradients_only_during_a_step(ranks):
     """Each of two ranks sums half of the 512 x 512 gradient in fp32, and has a bucket for all of it."""
     engine = make(ranks, 3, "fp32", nn.Sequential(nn.Linear(512, 512, bias=False)))
     zero_state.allocate_moments(engine)
+    gc.collect()  # the ranks are reused, so the tensors of earlier tests could be freed between two counts
     sizes = [bytes_in_tensors()]
     for _ in range(2):
         engine.backward(engine.forward(torch.ones(1, 512)).sum())
@@ -336,4 +337,4 @@ def test_zero3_holds_gradients_only_during_a_step(ranks):
         assert engine.step(1e-3) == pytest.approx(2 * 512)
         sizes.append(bytes_in_tensors())
     growth = np.array(sizes) - sizes[0]
-    assert growth / (4 * 512 * 512) == pytest.approx([0, 1.5, 0, 1.5, 0], abs=0.05)
+    assert growth / (4 * 512 * 512) == pytest.approx([0, 1.5, 0, 1.5, 0], abs=0.05), growth
