@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.commands.report.outdated import Outdated
@@ -55,11 +56,13 @@ class Source(NamedTuple):
         label: Its name on the page.
         identity: Equal for sources that give the same scores.
         scale: As `RunRecord.reward_scale` for a reward model, and otherwise "".
+        is_higher_better: Whether a higher score is known to be better.
     """
 
     label: str
     identity: str
     scale: str
+    is_higher_better: bool
 
 
 def content_of(run: RunRecord, option: str, path: object) -> str:
@@ -111,19 +114,21 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
         options["normalized"] = run.normalizes_models and source["type"] in MODELS
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):
             options["total"] = [source["weight"], run.settings.get("reward.clip")]
-        sources[name] = Source(label, _as_key(options), run.reward_scale if source["type"] in MODELS else "")
+        scale = run.reward_scale if source["type"] in MODELS else ""
+        sources[name] = Source(label, _as_key(options), scale, _is_higher_better(source))
     return sources
 
 
 def independent_sources(run: RunRecord, trained: RunRecord, outdated: Outdated) -> list[str]:
-    """Name the sources of `run` in which higher is better, and that have neither trained nor selected `trained`."""
+    """Name the sources of `run` that have neither trained nor selected `trained`."""
     select_by = trained.settings.get("eval.select_by")
-    used: set[object] = {("environment", "", None)}  # which a run trains on without listing it
+    used: set[object] = set()
+    if all(source.get("type") != "environment" for source in trained.sources):
+        used.add(("environment", None))  # a run trains on its episodes' rewards without listing them
     for name, source, origins in _origins(trained, outdated):
         if source.get("weight", 1) or name == select_by:
             used |= origins
-    candidates = _origins(run, outdated)
-    return [name for name, source, origins in candidates if _is_higher_better(source) and used.isdisjoint(origins)]
+    return [name for name, _, origins in _origins(run, outdated) if used.isdisjoint(origins)]
 
 
 def _is_higher_better(source: Mapping[str, Any]) -> bool:
@@ -137,10 +142,14 @@ def _origins(run: RunRecord, outdated: Outdated) -> Iterator[tuple[str, Mapping[
     made_by = {named.option: named.run_dir for named, _ in outdated.inputs(run.path)}
     for number, (name, source) in enumerate(zip(source_labels(run.sources), run.sources, strict=True)):
         option = f"reward.sources[{number}].path"
-        function = (source.get("function") or "").rpartition(".")[2]
-        origins: set[object] = {(source.get("type"), function, source.get("model") or source.get("url"))}
-        if source.get("type", "model") in MODELS:
-            origins = {content_of(run, option, source.get("path"))}
+        path = source.get("path")
+        origins: set[object] = {(source.get("type"), source.get("model") or source.get("url"))}
+        if source.get("type") == "function":
+            module, _, function = (source.get("function") or "").rpartition(".")
+            stem = Path(path).stem if path else module.rpartition(".")[2]
+            origins = {(stem, function), (content_of(run, option, path or module), function)}
+        elif source.get("type", "model") in MODELS:
+            origins = {content_of(run, option, path)}
             if run_dir := made_by.get(option):
                 adapters = [named.run_dir for named, _ in outdated.inputs(run_dir) if named.option == "merge.adapter"]
                 origins |= {run_dir, *filter(None, adapters)}

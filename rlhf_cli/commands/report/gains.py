@@ -95,7 +95,7 @@ def gain_charts(
     charts = []
     first_of_source: dict[str, Conditions] = {}
     for conditions, drawn in sorted(curves.items(), key=lambda entry: -len(entry[1])):
-        source, _, scale = drawn[0][0].source
+        source, _, scale, _ = drawn[0][0].source
         lines = [curve for _, curve in drawn]
         y_label = f"gain in {source} over the initial policy" + (f" ({scale} scale)" if scale else "")
         note = f"{len(conditions.prompts):,} prompts; bands: ± 1 standard error"
@@ -174,6 +174,8 @@ def read_tracks(runs: Sequence[RunRecord], outdated: Outdated, remarks: list[str
             key = (track.run.path if track.run else (run.path, track.name), track.conditions)
             first = merged.setdefault(key, track)
             first.steps = track.steps | first.steps
+            if track.source.is_higher_better:
+                first.source = first.source._replace(is_higher_better=True)
     tracks = list(merged.values())
     covered = {track.run.path for track in tracks if track.run}
     of_training = partial(_of_training, outdated)

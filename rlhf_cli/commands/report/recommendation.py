@@ -11,7 +11,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from rlhf_cli.commands.report.chain import ChainBox
-from rlhf_cli.commands.report.conditions import initial_policy
+from rlhf_cli.commands.report.conditions import Conditions, Source, initial_policy
 from rlhf_cli.commands.report.curves import list_names
 from rlhf_cli.commands.report.gains import read_tracks
 from rlhf_cli.commands.report.outdated import Outdated, shown_path
@@ -45,6 +45,14 @@ class Recommendation(NamedTuple):
     remarks: list[str]
     responses: ResponseTable | None = None
     is_clear: bool = False
+
+
+class IndependentGain(NamedTuple):
+    """A gain in a source that has neither trained nor selected the policy. Names may repeat."""
+
+    name: str
+    source: Source
+    gain: Mean
 
 
 def recommend(
@@ -110,11 +118,12 @@ def _of_group(group: RankedGroup, runs: Sequence[RunRecord], outdated: Outdated)
     is_clear = best.is_sound and is_positive(best.gain)
     advice = "Use" if is_clear else "No clear gain; the best candidate is"
     caveats = list(_caveats(run, outdated))
-    independent = _independent_gains(run, runs, outdated)
-    if fallen := [name for name, gain in independent if is_positive(gain._replace(mean=-gain.mean))]:
+    measured = _independent_gains(run, runs, outdated)
+    independent = [each for each in measured if each.source.is_higher_better]
+    if fallen := [name for name, _, gain in independent if is_positive(gain._replace(mean=-gain.mean))]:
         advice = "An independent reward fell; check"
         caveats.insert(0, f"There is a clear loss in {', '.join(fallen)}.")
-    elif unconfirmed := [name for name, gain in independent if not is_positive(gain)]:
+    elif unconfirmed := [name for name, _, gain in independent if not is_positive(gain)]:
         caveats.insert(0, f"There is no clear gain in {', '.join(unconfirmed)}.")
     if not _has_weights(run):
         advice = "The weights are missing; the best run was"
@@ -122,31 +131,38 @@ def _of_group(group: RankedGroup, runs: Sequence[RunRecord], outdated: Outdated)
         advice = "Training collapsed or failed; check"
         unsound = [other.name for other in best.runs if other.has_collapsed or other.status == "failed"]
         caveats.insert(0, f"Of the runs with this setting, these collapsed or failed: {', '.join(unsound)}.")
-    gains = [f"{with_interval(gain)} in {name}" for name, gain in independent]
+    gains = [f"{with_interval(gain)} in {name}" for name, _, gain in independent]
     gains.append(f"{with_interval(best.gain)} in held-out {measure}")
     result = f"{' and '.join(gains)} over {_initial_model(run)}"
-    names = dict.fromkeys(name for name, _ in independent)
-    remarks = [_describe_reward(run, names), _describe_interval(best, run, measure), *verdict, *caveats]
+    labels = dict.fromkeys(each.source.label for each in independent)
+    changes = [
+        f"The score of {name} changed by {with_interval(gain)}, which may be better or worse."
+        for name, source, gain in measured
+        if not source.is_higher_better
+    ]
+    remarks = [_describe_reward(run, labels), *changes, _describe_interval(best, run, measure), *verdict, *caveats]
     responses = before_and_after(run)
     return Recommendation(scope, advice, _model_path(run), result, remarks, responses, is_clear and not caveats)
 
 
-def _independent_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> list[tuple[str, Mean]]:
-    """Return the gains of a run's result in the rewards that have neither trained nor selected it. Names may repeat."""
+def _independent_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> list[IndependentGain]:
+    """Return the gains of a run's result. Under equal conditions, an evaluation replaces the run's own measurement."""
     if run.delivers_average:  # an evaluation may be of the average or of the last policy
         return []
     if run.settings.get(run.info.branch_option or ""):  # a gain over model.path would include that of the parent
         return []
     evaluated = read_tracks([run, *(other for other in runs if other.comparison)], outdated, [])
     own = read_tracks([run], outdated, [])  # an evaluation hides these
-    tracks = {track.conditions: track for track in evaluated + own if track.run is run and track.is_independent}
-    gains = []
-    for conditions, track in tracks.items():
-        measured = track.steps.get(run.delivered) if conditions.initial_policy == initial_policy(run) else None
+    gains: dict[Conditions, IndependentGain] = {}
+    for track in evaluated + own:
+        if track.run is not run or not track.is_independent or track.conditions.initial_policy != initial_policy(run):
+            continue
+        measured = track.steps.get(run.delivered)
         if measured and (gain := mean_over_seeds([measured.gains])):
-            label, _, scale = track.source
-            gains.append((f"{label} ({scale} scale)" if scale else label, gain))
-    return gains
+            name = f"held-out {track.source.label}" if track in own else track.source.label
+            name += f" ({track.source.scale} scale)" if track.source.scale else ""
+            gains.setdefault(track.conditions, IndependentGain(name, track.source, gain))
+    return list(gains.values())
 
 
 def _best_seed(setting: Setting) -> RunRecord:

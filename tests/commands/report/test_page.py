@@ -21,6 +21,7 @@ from tests.support.report_cases import RM, SFT, make_run, parsed
 BEFORE = [5.0, -5.0, 9.0, -9.0]
 SMALL = [0.1, 0.2, 0.3, 0.2]
 LARGE = [1.0, 1.2, 1.3, 1.3]  # 1.2 ± 0.0707, and t = 3.18 for four prompts
+LOSS = [-gain for gain in LARGE]
 OTHER_REWARD = {"sources": [{"type": "function", "function": "brief"}]}
 MARKUP = """</div></title>"'><i class=planted></i><script>document.title = 1</script>"""
 
@@ -82,16 +83,16 @@ def recorded(place):
     return place
 
 
-def evaluated(run, source, gains, step=4, baseline="start", name="evaluation"):
+def evaluated(run, source, gains, step=4, baseline="start", name="evaluation", prompt="p"):
     """Evaluate a policy of `run` with one source, whose name is gold."""
     options = {"evaluate": {"policies": [baseline, str(run)]}, "reward": {"sources": [source | {"name": "gold"}]}}
-    place = make_run(run.with_name(name), "evaluate", [], **options)
+    place = make_run(run.with_name(name), "evaluate", [], generation={"temperature": 1.0}, **options)
     rows = [
-        {"prompt": f"p{i}", "response": "r", "policy": policy, "sample": 0, "score": BEFORE[i] + added}
+        {"prompt": f"{prompt}{i}", "response": "r", "policy": policy, "sample": 0, "score": BEFORE[i] + added}
         for i, gain in enumerate(gains)
         for policy, added in ((baseline, 0), (str(run), gain))
     ]
-    write_rows(place / "responses.jsonl", rows)
+    write_rows(place / "responses.jsonl", [row | {"by_source": {"gold": row["score"]}} for row in rows])
     evaluation = {"samples_per_prompt": 1, "policies": {baseline: {"kl": 0}, str(run): {"kl": 1}}, "win_rates": {}}
     write_json(place / "evaluation.json", evaluation | {"origins": {str(run): {"run_dir": str(run), "step": step}}})
     recorded(place)
@@ -102,7 +103,7 @@ def evaluated(run, source, gains, step=4, baseline="start", name="evaluation"):
     [
         (LARGE, "Use a/model", "+1.200 (0.975 to 1.425) in gold and +0.200 (0.070 to 0.330) in held-out reward"),
         ([1, -1, 1, -1], "Use a/model", "There is no clear gain in gold."),
-        ([-gain for gain in LARGE], "An independent reward fell; check a/model", "-1.200 (-1.425 to -0.975) in gold"),
+        (LOSS, "An independent reward fell; check a/model", "-1.200 (-1.425 to -0.975) in gold"),
     ],
 )
 def test_the_headline_uses_an_independent_evaluation(gains, expected, result, tmp_path, monkeypatch):
@@ -120,11 +121,9 @@ def test_the_headline_uses_an_independent_evaluation(gains, expected, result, tm
         ({"path": "rm", "max_length": 8}, {}),
         ({"path": "other"}, {"step": 2}),
         ({"path": "other"}, {"baseline": "elsewhere"}),
-        ({"path": "other", "weight": -1}, {}),
-        ({"type": "function", "function": "toxicity", "weight": 0}, {}),
         ({"type": "environment"}, {}),
     ],
-    ids=["training reward", "other policy", "other baseline", "penalty", "only logged", "environment"],
+    ids=["training reward", "other policy", "other baseline", "environment"],
 )
 def test_other_evaluations_do_not_confirm_a_gain(source, options, tmp_path, monkeypatch):
     evaluated(trained(tmp_path / "a", SMALL, reward={"normalize": True}), source, LARGE, **options)
@@ -144,19 +143,71 @@ def test_a_source_of_the_same_name_does_not_hide_a_loss(signs, tmp_path, monkeyp
     assert "-1.200 (-1.425 to -0.975) in gold" in words(section)
 
 
-def test_an_evaluation_does_not_hide_a_loss_in_a_source_of_the_run(tmp_path, monkeypatch):
-    sources = [{"path": "rm"}, {"type": "math", "weight": 0}]
-    run = trained(tmp_path / "a", SMALL, logged={"eval_kl": 0.0}, reward={"sources": sources})
-    for file, added in zip(sorted(run.glob("samples/eval_*")), ([0] * 4, [0] * 4, LARGE), strict=True):
+def watched(place, source, gains):
+    """A run on a reward model that also logs `source`, as gold."""
+    sources = [{"path": "rm"}, source | {"name": "gold", "weight": 0}]
+    run = trained(place, SMALL, logged={"eval_kl": 0.0}, reward={"sources": sources})
+    for file, added in zip(sorted(run.glob("samples/eval_*")), ([0] * 4, [0] * 4, gains), strict=True):
         rows = [json.loads(line) for line in file.read_text().splitlines()]
-        write_rows(file, [row | {"reward/math": -loss} for row, loss in zip(rows, added, strict=True)])
-    evaluated(run, {"path": "rm"}, LARGE)
+        write_rows(file, [row | {"reward/gold": gain} for row, gain in zip(rows, added, strict=True)])
+    return run
+
+
+@pytest.mark.parametrize("kind", ["math", "environment"])
+def test_an_evaluation_does_not_hide_a_loss_in_a_source_of_the_run(kind, tmp_path, monkeypatch):
+    evaluated(watched(tmp_path / "a", {"type": kind}, LOSS), {"path": "rm"}, LARGE)
     assert advice(first_screen(tmp_path, monkeypatch)) == ["An independent reward fell; check a/model"]
 
 
-def test_a_dotted_name_is_still_the_function_of_training(tmp_path, monkeypatch):
-    evaluated(trained(tmp_path / "a", SMALL, reward=OTHER_REWARD), {"type": "function", "function": "my.brief"}, LARGE)
-    assert "gold" not in words(first_screen(tmp_path, monkeypatch))
+@pytest.mark.parametrize(
+    ("prompt", "step", "own", "result"),
+    [
+        ("p", 4, LARGE, "-1.200 (-1.425 to -0.975) in gold and +0.200"),
+        ("p", 2, LOSS, "-1.200 (-1.425 to -0.975) in held-out gold and +0.200"),
+        ("q", 4, LARGE, "-1.200 (-1.425 to -0.975) in gold and +1.200 (0.975 to 1.425) in held-out gold and +0.200"),
+    ],
+    ids=["same prompts", "other policy", "other prompts"],
+)
+def test_a_source_of_both_the_run_and_an_evaluation(prompt, step, own, result, tmp_path, monkeypatch):
+    evaluated(watched(tmp_path / "a", {"type": "math"}, own), {"type": "math"}, LOSS, step=step, prompt=prompt)
+    assert f"An independent reward fell; check a/model {result}" in words(first_screen(tmp_path, monkeypatch))
+
+
+@pytest.mark.parametrize(
+    "source", [{"type": "function", "function": "toxicity", "weight": 0}, {"path": "x", "weight": -1}]
+)
+def test_a_source_in_which_higher_may_be_worse_is_shown_but_not_judged(source, tmp_path, monkeypatch):
+    evaluated(trained(tmp_path / "a", SMALL), source, LOSS)
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == ["Use a/model"]
+    assert "changed by -1.200 (-1.425 to -0.975), which may be better or worse." in words(section)
+    assert "Check it with an independent reward" in words(section)
+
+
+@pytest.mark.parametrize("weights", [(0, 1), (1, 0)])
+def test_one_evaluation_with_a_weight_gives_a_function_its_direction(weights, tmp_path, monkeypatch):
+    run = trained(tmp_path / "a", SMALL)
+    for name, weight in zip(("first", "second"), weights, strict=True):
+        evaluated(run, {"type": "function", "function": "truth", "weight": weight}, LOSS, name=name)
+    assert advice(first_screen(tmp_path, monkeypatch)) == ["An independent reward fell; check a/model"]
+
+
+@pytest.mark.parametrize(
+    ("source", "is_independent"),
+    [
+        ({"function": "rewards.proxy.score"}, False),
+        ({"path": "renamed.py", "function": "score"}, False),
+        ({"function": "truth.score"}, True),
+        ({"path": "truth.py", "function": "score"}, True),
+    ],
+)
+def test_a_function_is_known_by_its_module_or_its_code(source, is_independent, tmp_path, monkeypatch):
+    for name, value in {"proxy": 1, "renamed": 1, "truth": 2}.items():
+        (tmp_path / f"{name}.py").write_text(f"def score(prompts, responses):\n    return [{value}] * len(prompts)\n")
+    proxy = {"type": "function", "path": "proxy.py", "function": "score"}
+    run = recorded(trained(tmp_path / "a", SMALL, reward={"sources": [proxy]}))
+    evaluated(run, source | {"type": "function"}, LARGE)
+    assert ("in gold" in words(first_screen(tmp_path, monkeypatch))) == is_independent
 
 
 def test_a_branch_is_not_credited_with_the_gain_of_its_parent(tmp_path, monkeypatch):
