@@ -115,7 +115,9 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):
             options["total"] = [source["weight"], run.settings.get("reward.clip")]
         scale = run.reward_scale if source["type"] in MODELS else ""
-        sources[name] = Source(label, _as_key(options), scale, _is_higher_better(source))
+        is_negated = is_total and source["weight"] < 0
+        shown = f"{source['weight']:g} × {label}" if is_negated else label
+        sources[name] = Source(shown, _as_key(options), scale, is_negated or _is_higher_better(source))
     return sources
 
 

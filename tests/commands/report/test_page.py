@@ -83,8 +83,8 @@ def recorded(place):
     return place
 
 
-def evaluated(run, source, gains, step=4, baseline="start", name="evaluation", prompt="p"):
-    """Evaluate a policy of `run` with one source, whose name is gold."""
+def evaluated(run, source, gains, step=4, baseline="start", name="evaluation", prompt="p", is_total=False):
+    """Evaluate a policy of `run` with one source, whose name is gold. is_total: only its weighted score is stored."""
     options = {"evaluate": {"policies": [baseline, str(run)]}, "reward": {"sources": [source | {"name": "gold"}]}}
     place = make_run(run.with_name(name), "evaluate", [], generation={"temperature": 1.0}, **options)
     rows = [
@@ -92,7 +92,9 @@ def evaluated(run, source, gains, step=4, baseline="start", name="evaluation", p
         for i, gain in enumerate(gains)
         for policy, added in ((baseline, 0), (str(run), gain))
     ]
-    write_rows(place / "responses.jsonl", [row | {"by_source": {"gold": row["score"]}} for row in rows])
+    if not is_total:
+        rows = [row | {"by_source": {"gold": row["score"]}} for row in rows]
+    write_rows(place / "responses.jsonl", rows)
     evaluation = {"samples_per_prompt": 1, "policies": {baseline: {"kl": 0}, str(run): {"kl": 1}}, "win_rates": {}}
     write_json(place / "evaluation.json", evaluation | {"origins": {str(run): {"run_dir": str(run), "step": step}}})
     recorded(place)
@@ -182,6 +184,12 @@ def test_a_source_in_which_higher_may_be_worse_is_shown_but_not_judged(source, t
     assert advice(section) == ["Use a/model"]
     assert "changed by -1.200 (-1.425 to -0.975), which may be better or worse." in words(section)
     assert "Check it with an independent reward" in words(section)
+
+
+def test_a_penalty_that_is_stored_with_its_weight_is_named_with_it(tmp_path, monkeypatch):
+    evaluated(trained(tmp_path / "a", SMALL), {"path": "toxicity", "weight": -1}, LOSS, is_total=True)
+    expected = "An independent reward fell; check a/model -1.200 (-1.425 to -0.975) in -1 × gold"
+    assert expected in words(first_screen(tmp_path, monkeypatch))
 
 
 @pytest.mark.parametrize("weights", [(0, 1), (1, 0)])
