@@ -57,6 +57,17 @@ def auto_class(config: PretrainedConfig) -> Any:
     return transformers.AutoModelForCausalLM
 
 
+def import_part_classes(config: PretrainedConfig) -> None:
+    """Import the classes of a wrapper's language model and towers, which transformers would import while building it.
+
+    A class that is imported inside DeepSpeed's zero.Init afterwards loses what its decorators added to `__init__`.
+    """
+    for name in config.sub_configs:
+        if isinstance(part := getattr(config, name, None), PretrainedConfig):
+            auto.MODEL_MAPPING.get(type(part), None)
+            import_part_classes(part)
+
+
 def classifier_name(config: PretrainedConfig) -> str | None:
     """Name of the sequence classifier on this config's backbone, or None if none can be built."""
     if remote := remote_class(config, AUTO_CLASSIFIER):

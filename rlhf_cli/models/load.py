@@ -31,7 +31,14 @@ from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, cached_file
 
 from rlhf_cli.errors import ModelError, UnknownStructure, install_hint
 from rlhf_cli.models.architecture import caps_attention, context_length, plain_model
-from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, is_classifier, without_towers
+from rlhf_cli.models.classes import (
+    CLASSIFIER,
+    auto_class,
+    has_language_model,
+    import_part_classes,
+    is_classifier,
+    without_towers,
+)
 from rlhf_cli.models.internals.of_torch import is_dropout
 from rlhf_cli.models.internals.of_transformers import (
     COMMIT_HASH,
@@ -245,6 +252,8 @@ def load_weights(
     if is_classifier(config) and any(map(BACKBONE.match, _stored_names(path, model.revision))):
         options["key_mapping"] = {BACKBONE.pattern: r"\1"}
     try:
+        if is_deepspeed_zero3_enabled():
+            import_part_classes(config)
         loaded, report = auto_class(config).from_pretrained(
             str(path),
             config=config,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +40,7 @@ from tests.support.families import FAMILIES, family_model
 from tests.support.image_families import write_image_model
 from tests.support.launch_case import until
 from tests.support.ppo_models import open_train_read, ppo_config, write_adapter_run, write_policy_run
+from tests.support.ranks import Pools
 from tests.support.tiny_models import tiny_model
 
 pytestmark = pytest.mark.distributed
@@ -223,6 +226,21 @@ def buffers_that_sharding_changes(ranks, folder):
 def test_sharded_loading_in_bf16_keeps_the_buffers_of_every_family(run_on_ranks, tmp_path):
     """The reference, vLLM and the saved model have RoPE's frequencies in fp32."""
     assert run_on_ranks(1, f"{__name__}:buffers_that_sharding_changes", folder=str(tmp_path)) == [[]]
+
+
+def logits_after_a_sharded_load(ranks, path):
+    assert "transformers.models.ministral3.modeling_ministral3" not in sys.modules
+    with engines.sharded_loading(zero_config(3), torch.float32):
+        load_policy(ModelConfig(), path, torch.float32)
+    return load_policy(ModelConfig(), path, torch.float32)(torch.arange(8)[None]).logits.detach().numpy()
+
+
+def test_a_wrapper_loads_again_after_its_first_load_was_sharded(tmp_path):
+    model = family_model("mistral3")
+    model.save_pretrained(tmp_path)
+    with closing(Pools()) as fresh:
+        [logits] = fresh.run(1, f"{__name__}:logits_after_a_sharded_load", path=str(tmp_path))
+    np.testing.assert_allclose(logits, model.eval()(torch.arange(8)[None]).logits.detach(), atol=1e-5)
 
 
 @pytest.mark.parametrize("is_transposed", [False, True], ids=["as_transformers_saves", "as_published"])
