@@ -150,7 +150,8 @@ def test_every_stage_gives_a_reward_model_the_same_ids(name, tmp_path, run_on_ra
         return set(map(tuple, json.loads((run_dir / "seen.json").read_text())))
 
     files = f"data.path={tmp_path}/pairs.jsonl data.eval_path={tmp_path}/pairs.jsonl"
-    trained = ids_in("rm", f"model.path={policy} {files} train.max_steps=1 rm.head=random")
+    template = "auto" if form.content or form.is_transcript else "none"  # else the roles would choose ChatML
+    trained = ids_in("rm", f"model.path={policy} {files} data.template={template} train.max_steps=1 rm.head=random")
     source = f"reward.sources=[{{path:{tmp_path}/rm}}]"
     expected = ids_in("score", f"{source} data.path={data}")
     round_trips = {tokenizer.decode(tokenizer.encode(text, add_special_tokens=False)) for text in texts}
