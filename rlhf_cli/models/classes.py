@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from contextlib import suppress
 from functools import cache
 from typing import Any, ClassVar
 
@@ -64,7 +65,8 @@ def import_part_classes(config: PretrainedConfig) -> None:
     """
     for name in config.sub_configs:
         if isinstance(part := getattr(config, name, None), PretrainedConfig):
-            auto.MODEL_MAPPING.get(type(part), None)
+            with suppress(KeyError, ValueError):  # the part has no class in transformers' table
+                auto.MODEL_MAPPING[type(part)]
             import_part_classes(part)
 
 
