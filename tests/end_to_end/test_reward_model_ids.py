@@ -39,12 +39,14 @@ class Form(NamedTuple):
     content: str | None
     pad: str = ""
     is_transcript: bool = False
+    template: str = "auto"  # of the reward model
 
 
 FORMS = {
     "trims": Form(byte_bpe, "m.content | trim"),
     "pads": Form(sentencepiece_like, "' ' + m.content + ' '", pad=" "),
-    "absent": Form(sentencepiece_like, None),
+    "absent": Form(sentencepiece_like, None, template="none"),
+    "only_reward_model_gets_chatml": Form(sentencepiece_like, None),
     "transcript": Form(byte_bpe, None, is_transcript=True),
     "keeps": Form(byte_bpe, "m.content"),
     "trims_and_pads": Form(sentencepiece_like, "' ' + m.content | trim + ' '", pad=" "),
@@ -68,6 +70,9 @@ def sample_case(rng, number, form, tokenizer):
         text = prompt + response + tokenizer.eos_token
     elif form.content:
         text = tokenizer.apply_chat_template([*prompt, say("assistant", response)], tokenize=False)
+    elif form.template == "auto":
+        turns = [f"<|im_start|>{m['role']}\n{m['content']}<|im_end|>" for m in (*prompt, say("assistant", response))]
+        text = tokenizer.bos_token + "\n".join(turns) + tokenizer.eos_token
     else:
         text = tokenizer.bos_token + "".join(message["content"] for message in prompt) + response + tokenizer.eos_token
     # Each character is a token of its own, which is not how the tokenizer splits a word.
@@ -126,7 +131,7 @@ def run_recorded(ranks, **arguments):
 
 
 @pytest.mark.parametrize("name", FORMS)
-@pytest.mark.exhaustive_cases("trims", "absent", "keeps", "pads")
+@pytest.mark.exhaustive_cases("trims", "absent", "only_reward_model_gets_chatml", "keeps", "pads")
 def test_every_stage_gives_a_reward_model_the_same_ids(name, tmp_path, run_on_ranks):
     form = FORMS[name]
     tokenizer = form.make_tokenizer()
@@ -150,8 +155,9 @@ def test_every_stage_gives_a_reward_model_the_same_ids(name, tmp_path, run_on_ra
         return set(map(tuple, json.loads((run_dir / "seen.json").read_text())))
 
     files = f"data.path={tmp_path}/pairs.jsonl data.eval_path={tmp_path}/pairs.jsonl"
-    template = "auto" if form.content or form.is_transcript else "none"  # else the roles would choose ChatML
-    trained = ids_in("rm", f"model.path={policy} {files} data.template={template} train.max_steps=1 rm.head=random")
+    trained = ids_in(
+        "rm", f"model.path={policy} {files} data.template={form.template} train.max_steps=1 rm.head=random"
+    )
     source = f"reward.sources=[{{path:{tmp_path}/rm}}]"
     expected = ids_in("score", f"{source} data.path={data}")
     round_trips = {tokenizer.decode(tokenizer.encode(text, add_special_tokens=False)) for text in texts}
