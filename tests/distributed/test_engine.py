@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+import transformers
 from safetensors.torch import load_file, save_file
 from torch import nn
 
@@ -241,6 +242,30 @@ def test_a_wrapper_loads_again_after_its_first_load_was_sharded(tmp_path):
     with closing(Pools()) as fresh:
         [logits] = fresh.run(1, f"{__name__}:logits_after_a_sharded_load", path=str(tmp_path))
     np.testing.assert_allclose(logits, model.eval()(torch.arange(8)[None]).logits.detach(), atol=1e-5)
+
+
+def shards_after_loading(ranks, path):
+    with engines.sharded_loading(zero_config(3), torch.float32):
+        sharded = load_policy(ModelConfig(), path, torch.float32)
+    return {name: parameter.ds_tensor.numpy() for name, parameter in sharded.named_parameters()}
+
+
+def test_sharded_loading_reads_a_wrapper_whose_part_has_no_class_in_the_table(run_on_ranks, tmp_path):
+    sizes = {
+        "hidden_size": 16,
+        "intermediate_size": 32,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "head_dim": 8,
+    }
+    text = {**sizes, "num_key_value_heads": 2, "vocab_size": 64}
+    config = transformers.VoxtralRealtimeConfig(text_config=text, audio_config=sizes)
+    model = transformers.VoxtralRealtimeForConditionalGeneration(config)
+    model.save_pretrained(tmp_path)
+    shards = run_on_ranks(2, f"{__name__}:shards_after_loading", path=str(tmp_path))
+    for name, expected in model.named_parameters():
+        gathered = np.concatenate([shard[name] for shard in shards])[: expected.numel()]
+        np.testing.assert_array_equal(gathered, expected.detach().flatten(), err_msg=name)
 
 
 @pytest.mark.parametrize("is_transposed", [False, True], ids=["as_transformers_saves", "as_published"])
