@@ -65,7 +65,7 @@ def import_part_classes(config: PretrainedConfig) -> None:
     """
     for name in config.sub_configs:
         if isinstance(part := getattr(config, name, None), PretrainedConfig):
-            with suppress(KeyError, ValueError):  # the part has no class in transformers' table
+            with suppress(KeyError, ValueError):  # transformers lists no class for the part, or cannot import it
                 auto.MODEL_MAPPING[type(part)]
             import_part_classes(part)
 

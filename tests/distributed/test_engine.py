@@ -250,7 +250,7 @@ def shards_after_loading(ranks, path):
     return {name: parameter.ds_tensor.numpy() for name, parameter in sharded.named_parameters()}
 
 
-def test_sharded_loading_reads_a_wrapper_whose_part_has_no_class_in_the_table(run_on_ranks, tmp_path):
+def test_sharded_loading_reads_a_wrapper_whose_part_class_cannot_be_imported(run_on_ranks, tmp_path):
     sizes = {
         "hidden_size": 16,
         "intermediate_size": 32,
