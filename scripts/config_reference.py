@@ -26,7 +26,7 @@ from rlhf_cli.options.automatic.descriptions import automatic_value, composed_de
 from rlhf_cli.options.automatic.facts import IS_GRPO, IS_MEASURED, PARENT
 from rlhf_cli.options.automatic.models import MEMORY_OPTIONS
 from rlhf_cli.options.automatic.rule import AutomaticRule, Phase
-from rlhf_cli.options.automatic.table import MODES, RULES
+from rlhf_cli.options.automatic.table import MODES, RULES, stages_of
 from rlhf_cli.options.schema import STAGES, ChatConfig, StageInfo, flatten, known_keys
 from rlhf_cli.options.schema.options import describe_type, fixed_choices, item_class, takes_function
 
@@ -151,7 +151,7 @@ def automatic_sections() -> Iterator[str]:
     for phase in Phase:
         rows = []
         for rule in (rule for rule in RULES if rule.phase is phase):
-            stages = ", ".join(rule.stages.split())
+            stages = ", ".join(stages_of(rule))
             for position, (key, value) in enumerate(rule.options.items()):
                 rows.append([code(key), stages, prose(value), "as above" if position else inputs_of(rule)])
         yield f"### Chosen {phase.value}\n\n{table(['option', 'stages', 'value', 'depends on'], rows)}"
@@ -174,7 +174,7 @@ def inputs_of(rule: AutomaticRule) -> str:
             keys += read.options
         elif read is not PARENT:
             measured.append(read.name)
-    known = {"method", *(key for name in rule.stages.split() for key in STAGES[name].options)}
+    known = {"method", *(key for name in stages_of(rule) for key in STAGES[name].options)}
     others = [key for key in dict.fromkeys(keys) if key in known and key not in (*rule.options, "defaults_of")]
     return ", ".join([*measured, *map(code, others)])
 

@@ -7,6 +7,7 @@ from rlhf_cli.options.automatic.lengths import Trials
 from rlhf_cli.options.automatic.models import CriticStart
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.automatic.rule import ChosenValues, Phase
+from rlhf_cli.options.automatic.table import stages_of
 
 RUN_PHASES = [phase for phase in Phase if phase is not Phase.CONFIG]
 
@@ -52,8 +53,8 @@ def command_for(rule):
         "moments": ("raft", "reward.normalize=true"),
         "sequence_limit": ("rm",),
     }
-    return special.get(rule.name, (rule.stages.split()[0],))
+    return special.get(rule.name, (stages_of(rule)[0],))
 
 
 def rule_id(rule):
-    return f"{rule.stages.split()[0]}-{rule.name}"
+    return f"{stages_of(rule)[0]}-{rule.name}"

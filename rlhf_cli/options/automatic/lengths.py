@@ -23,7 +23,8 @@ from rlhf_cli.options.automatic.facts import (
     TEMPLATE,
     TRIALS,
 )
-from rlhf_cli.options.automatic.rule import GENERATING, SUPERVISED, AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.schema import EvaluateConfig, GenerateConfig, RlConfig, SftConfig, SupervisedConfig
 from rlhf_cli.options.schema.data import DEFAULT_WINDOW, MAX_PROMPT_LENGTH, MAX_RESPONSE_LENGTH, MAX_SEQUENCE_LENGTH
 from rlhf_cli.options.schema.options import known_length
 
@@ -156,7 +157,7 @@ def choose_truncation_alarm(option: str, inputs: Inputs) -> ChosenValues:
 
 SEQUENCE_LIMIT = AutomaticRule(
     "sequence_limit",
-    SUPERVISED,
+    SupervisedConfig,
     Phase.START,
     {SEQUENCE: f"the model's context length, up to {MAX_SEQUENCE_LENGTH}"},
     reads=(CONTEXT,),
@@ -165,7 +166,7 @@ SEQUENCE_LIMIT = AutomaticRule(
 )
 WINDOW = AutomaticRule(
     "window",
-    "sft",
+    SftConfig,
     Phase.DATA,
     {SEQUENCE: f"for packing, the longest row but at least {DEFAULT_WINDOW}; for a .txt file, {DEFAULT_WINDOW}"},
     reads=(SEQUENCE, LONGEST_ROW),
@@ -175,7 +176,7 @@ WINDOW = AutomaticRule(
 )
 CONTEXT_SHARES = AutomaticRule(
     "context_shares",
-    GENERATING,
+    RlConfig | GenerateConfig | EvaluateConfig,
     Phase.START,
     {
         PROMPT: f"what the context length leaves after the response, up to {MAX_PROMPT_LENGTH}",
@@ -187,7 +188,7 @@ CONTEXT_SHARES = AutomaticRule(
 )
 RESPONSE_LIMIT = AutomaticRule(
     "response_limit",
-    GENERATING,
+    RlConfig | GenerateConfig | EvaluateConfig,
     Phase.POLICY,
     {RESPONSE: f"measured = about twice the initial policy's 90th percentile, or {SHORT_LIMIT} if it seldom ends"},
     reads=(PROMPT, RESPONSE, IS_MEASURED, LENGTH_SAMPLER, HAS_EPISODES, TEMPLATE, TRIALS),
@@ -195,11 +196,11 @@ RESPONSE_LIMIT = AutomaticRule(
 )
 
 
-def missing_eos_rule(stage: str) -> AutomaticRule:
-    option = f"{stage}.missing_eos"
+def missing_eos_rule(config: type[RlConfig]) -> AutomaticRule:
+    option = f"{config.stage}.missing_eos"
     return AutomaticRule(
         "missing_eos",
-        stage,
+        config,
         Phase.POLICY,
         {option: f"last under a learned reward if {MIN_ENDED:.0%} of the initial policy's responses end"},
         reads=(RESPONSE, HAS_LEARNED_REWARD, LENGTH_SAMPLER, OVERLONG_TOKENS, HAS_EPISODES, TRIALS),
@@ -207,11 +208,11 @@ def missing_eos_rule(stage: str) -> AutomaticRule:
     )
 
 
-def truncation_alarm_rule(stage: str) -> AutomaticRule:
-    option = f"{stage}.alarms.truncated"
+def truncation_alarm_rule(config: type[RlConfig]) -> AutomaticRule:
+    option = f"{config.stage}.alarms.truncated"
     return AutomaticRule(
         "truncation_alarm",
-        stage,
+        config,
         Phase.DATA,
         {option: "0.25, or 0.95 without a chat template"},
         reads=(option, TEMPLATE),

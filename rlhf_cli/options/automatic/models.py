@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rlhf_cli.options.automatic.facts import CRITIC, DEVICE_DTYPE, HAS_CRITIC, MEMORY_PLAN, TEMPLATE
-from rlhf_cli.options.automatic.rule import TRAINING, AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.schema import PpoConfig, TrainingStageConfig
 
 MEMORY_OPTIONS = (
     "deepspeed",
@@ -64,7 +65,7 @@ def restate_memory_plan(inputs: Inputs) -> ChosenValues | None:
 
 CHAT_TEMPLATE = AutomaticRule(
     "template",
-    TRAINING,
+    TrainingStageConfig,
     Phase.DATA,
     {"data.template": "that of the model's run, else the tokenizer's, else chatml for messages (sft, rm), else none"},
     reads=(TEMPLATE,),
@@ -74,7 +75,7 @@ CHAT_TEMPLATE = AutomaticRule(
 )
 CRITIC_MODEL = AutomaticRule(
     "critic",
-    "ppo",
+    PpoConfig,
     Phase.DATA,
     {"ppo.critic": "reward if it is compatible, otherwise policy, but no critic for your own ppo.advantage"},
     reads=(HAS_CRITIC, CRITIC, "ppo.continue_from"),
@@ -82,7 +83,7 @@ CRITIC_MODEL = AutomaticRule(
 )
 DTYPE = AutomaticRule(
     "dtype",
-    TRAINING,
+    TrainingStageConfig,
     Phase.PLAN,
     {"model.dtype": "bf16 on a GPU (fp16 where it lacks that), fp32 on CPU"},
     reads=(DEVICE_DTYPE,),
@@ -92,7 +93,7 @@ DTYPE = AutomaticRule(
 # The search of plan/search.py weighs these options against each other, and it alone knows which of them are unset.
 MEMORY = AutomaticRule(
     "memory plan",
-    TRAINING,
+    TrainingStageConfig,
     Phase.PLAN,
     {},
     reads=(MEMORY_PLAN,),

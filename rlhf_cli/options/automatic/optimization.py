@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from rlhf_cli.options import defaults
 from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, RELEASE, TUNING, WIDTH
-from rlhf_cli.options.automatic.rule import SUPERVISED, AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schedule import num_steps, rate_for_size, steps_per_epoch
+from rlhf_cli.options.schema import DpoConfig, PpoConfig, PreferenceConfig, RaftConfig, RlConfig, SupervisedConfig
 from rlhf_cli.options.schema.options import Unset, split_function
 
 BATCH = "train.global_batch_size"
@@ -115,7 +117,7 @@ def choose_raft_rate(inputs: Inputs) -> ChosenValues:
     return ChosenValues({RATE: rate}, _for_model(inputs))
 
 
-def choose_student_rate(inputs: Inputs) -> ChosenValues:
+def choose_rl_rate(inputs: Inputs) -> ChosenValues:
     return ChosenValues({RATE: rate_for_size(*defaults.RL_RATE, inputs[WIDTH], inputs[LORA])}, _for_model(inputs))
 
 
@@ -129,7 +131,7 @@ def _counted(count: int, noun: str) -> str:
 
 BATCH_SIZE = AutomaticRule(
     "batch_size",
-    SUPERVISED,
+    SupervisedConfig,
     Phase.DATA,
     {BATCH: f"the largest of 64, 32, 16 and 8 that gives an epoch {defaults.STEPS_PER_EPOCH} steps"},
     reads=(NUM_ROWS, NUM_RANKS, INIT, "train.micro_batch_size"),
@@ -137,7 +139,7 @@ BATCH_SIZE = AutomaticRule(
 )
 NUM_EPOCHS = AutomaticRule(
     "epochs",
-    SUPERVISED,
+    SupervisedConfig,
     Phase.DATA,
     {EPOCHS: f"enough for {defaults.MIN_STEPS} steps, from 1 to 8 (rm: to 4)"},
     reads=(NUM_ROWS, BATCH, "train.max_steps", INIT, TUNING),
@@ -146,7 +148,7 @@ NUM_EPOCHS = AutomaticRule(
 STEPS_CONDITION = f"{STEPS_PER_ITERATION} does not divide {ROLLOUT_BATCH}"
 PPO_STEPS = AutomaticRule(
     "steps",
-    "ppo",
+    PpoConfig,
     Phase.CONFIG,
     {
         PPO_EPOCHS: f"1 in PPO, but 4 if you set {MINI_BATCHES} or if {STEPS_CONDITION}",
@@ -160,7 +162,7 @@ RATE_READS = (RATE, TUNING, WIDTH, LORA, INIT, *RUN_LENGTH)
 PREFERENCE_RATE = f"0.002 / hidden size (5e-7 for 4096), more on few rows, and {WITH_LORA}"
 SUPERVISED_RATE = AutomaticRule(
     "rate",
-    "sft rm",
+    SupervisedConfig,
     Phase.DATA,
     {
         RATE: f"2e-5 (rm on many rows: 5e-6 at a hidden size of 4096), up to 1e-4 for a small model on"
@@ -169,12 +171,10 @@ SUPERVISED_RATE = AutomaticRule(
     reads=RATE_READS,
     choose=choose_supervised_rate,
 )
-KTO_RATE = AutomaticRule(
-    "rate", "kto", Phase.DATA, {RATE: PREFERENCE_RATE}, reads=RATE_READS, choose=choose_supervised_rate
-)
+IMPLICIT_REWARD_RATE = replace(SUPERVISED_RATE, config=PreferenceConfig, options={RATE: PREFERENCE_RATE})
 DPO_RATE = AutomaticRule(
     "rate",
-    "dpo",
+    DpoConfig,
     Phase.DATA,
     {
         RATE: f"{PREFERENCE_RATE} (orpo: as in SFT)",
@@ -185,7 +185,7 @@ DPO_RATE = AutomaticRule(
 )
 DPO_BETA = AutomaticRule(
     "beta",
-    "dpo",
+    DpoConfig,
     Phase.START,
     {"dpo.beta": f"0.1, or {SIMPO_BETA:g} for simpo"},
     reads=("dpo.beta", "dpo.loss"),
@@ -193,7 +193,7 @@ DPO_BETA = AutomaticRule(
 )
 PPO_RATES = AutomaticRule(
     "rate",
-    "ppo",
+    PpoConfig,
     Phase.DATA,
     {
         RATE: f"3e-5 at a hidden size of 576, falling to 1e-6 at 4096, and {WITH_LORA}",
@@ -204,17 +204,17 @@ PPO_RATES = AutomaticRule(
 )
 RAFT_RATE = AutomaticRule(
     "rate",
-    "raft",
+    RaftConfig,
     Phase.DATA,
     {RATE: f"0.02 / hidden size (5e-6 for 4096), and {WITH_LORA}"},
     reads=(WIDTH, LORA),
     choose=choose_raft_rate,
 )
-STUDENT_RATE = AutomaticRule(
+RL_LOOP_RATE = AutomaticRule(
     "rate",
-    "distill",
+    RlConfig,
     Phase.DATA,
     {RATE: f"0.017 / hidden size (4e-6 for 4096), and {WITH_LORA}"},
     reads=(WIDTH, LORA),
-    choose=choose_student_rate,
+    choose=choose_rl_rate,
 )

@@ -14,7 +14,8 @@ from rlhf_cli.options.automatic.facts import (
     REWARD_STD,
     SOURCE_WEIGHTS,
 )
-from rlhf_cli.options.automatic.rule import ITERATING, AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
+from rlhf_cli.options.schema import PpoConfig, RewardMaximizingConfig, RlConfig
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.options import Unset, split_function
 
@@ -198,7 +199,7 @@ def describe_weights(inputs: Inputs) -> ChosenValues | None:
 
 HELD_OUT_PROMPTS = AutomaticRule(
     "held_out",
-    "ppo raft",
+    RewardMaximizingConfig,
     Phase.CONFIG,
     {HELD_OUT: "eval.num_prompts with a reward model or classifier, unless you hold out prompts otherwise"},
     reads=(SOURCES, RELEASE, PARENT, PERCENTAGE, "data.eval_path", "data.eval_split", "eval.num_prompts"),
@@ -207,7 +208,7 @@ HELD_OUT_PROMPTS = AutomaticRule(
 )
 NORMALIZATION = AutomaticRule(
     "normalization",
-    "ppo",
+    PpoConfig,
     Phase.CONFIG,
     {
         NORMALIZE: "true with a reward model, unless you set an option on the reward's raw scale, such as ppo.kl_coef",
@@ -219,7 +220,7 @@ NORMALIZATION = AutomaticRule(
 )
 GRPO_KL = AutomaticRule(
     "grpo_penalty",
-    "ppo",
+    PpoConfig,
     Phase.CONFIG,
     {
         KL_COEF: "in GRPO, 0.04 with a reward model or classifier, otherwise 0",
@@ -243,7 +244,7 @@ GRPO_KL = AutomaticRule(
 )
 KL_CONTROLLER = AutomaticRule(
     "kl_controller",
-    "ppo",
+    PpoConfig,
     Phase.CONFIG,
     {CONTROLLER: "in PPO, proportional with a reward model or classifier, unless you set ppo.kl_coef or ppo.ref"},
     reads=(SOURCES, RELEASE, PARENT, IS_GRPO, KL_COEF, "ppo.ref"),
@@ -252,7 +253,7 @@ KL_CONTROLLER = AutomaticRule(
 )
 PPO_KL = AutomaticRule(
     "kl_coef",
-    "ppo",
+    PpoConfig,
     Phase.START,
     {KL_COEF: "in PPO, 0.05, on the normalized scale if the reward is normalized"},
     reads=(KL_COEF, CONTROLLER, *NORMALIZED),
@@ -260,7 +261,7 @@ PPO_KL = AutomaticRule(
 )
 RAW_KL_COEF = AutomaticRule(
     "raw_kl_coef",
-    "ppo",
+    PpoConfig,
     Phase.REWARD,
     {KL_COEF: "PPO's 0.05, shown on the raw scale: times the standard deviation of the first rewards"},
     reads=(
@@ -280,7 +281,7 @@ RAW_KL_COEF = AutomaticRule(
 )
 STATISTICS = AutomaticRule(
     "moments",
-    ITERATING,
+    RlConfig,
     Phase.START,
     {MOMENTS: "manifest; initial for a single reward model without statistics; in PPO, running without any model"},
     reads=(*NORMALIZED, HAS_RUNNING_MOMENTS, LACKS_MOMENTS),
@@ -288,7 +289,7 @@ STATISTICS = AutomaticRule(
 )
 WHITENING = AutomaticRule(
     "whitening",
-    "ppo",
+    PpoConfig,
     Phase.START,
     {WHITEN: "always for gae and reinforce++, otherwise never"},
     reads=(ADVANTAGE,),
@@ -296,7 +297,7 @@ WHITENING = AutomaticRule(
 )
 WEIGHTS = AutomaticRule(
     "effective weights",
-    "ppo raft",
+    RewardMaximizingConfig,
     Phase.REWARD,
     {},
     reads=(NORMALIZE, SOURCES, MAY_ADD_REWARD, HAS_RUNNING_MOMENTS, REWARD_STD, SOURCE_WEIGHTS),

@@ -6,14 +6,11 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from operator import attrgetter
+from types import UnionType
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.options.schema.options import AUTO, MEASURED, Unset
 
-SUPERVISED = "sft rm dpo kto"
-ITERATING = "ppo raft distill"
-TRAINING = f"{SUPERVISED} {ITERATING}"
-GENERATING = f"{ITERATING} generate evaluate"
 # Released spellings of `auto`.
 SYNONYMS = {"optim.lr": 0, "ppo.critic_lr": None}
 
@@ -60,7 +57,7 @@ class AutomaticRule:
 
     Attributes:
         name: Runs store its line under this name.
-        stages: Their names; `ppo` includes `grpo`.
+        config: The config class, or a union of them, to which it applies. Subclasses inherit it.
         options: Each with a sentence for the reference.
         reads: All that `choose` may read, beside whether its own options are unset.
         choose: Returns None if the rule does not apply. It may repeat other rules' values that act together with its
@@ -70,7 +67,7 @@ class AutomaticRule:
     """
 
     name: str
-    stages: str
+    config: type | UnionType
     phase: Phase
     options: dict[str, str]
     reads: tuple[str | Fact, ...]

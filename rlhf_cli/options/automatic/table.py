@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rlhf_cli.options.automatic import lengths, models, optimization, rewards
 from rlhf_cli.options.automatic.rule import AutomaticRule, Phase
+from rlhf_cli.options.schema import STAGES, PpoConfig, RaftConfig
 
 RULES = (
     # Phase.CONFIG
@@ -23,23 +24,23 @@ RULES = (
     models.CHAT_TEMPLATE,
     models.CRITIC_MODEL,
     lengths.WINDOW,
-    lengths.truncation_alarm_rule("ppo"),
-    lengths.truncation_alarm_rule("raft"),
+    lengths.truncation_alarm_rule(PpoConfig),
+    lengths.truncation_alarm_rule(RaftConfig),
     optimization.BATCH_SIZE,
     optimization.NUM_EPOCHS,
     optimization.SUPERVISED_RATE,
+    optimization.IMPLICIT_REWARD_RATE,
     optimization.DPO_RATE,
-    optimization.KTO_RATE,
+    optimization.RL_LOOP_RATE,
     optimization.PPO_RATES,
     optimization.RAFT_RATE,
-    optimization.STUDENT_RATE,
     # Phase.PLAN
     models.MEMORY,
     models.DTYPE,
     # Phase.POLICY
     lengths.RESPONSE_LIMIT,
-    lengths.missing_eos_rule("ppo"),
-    lengths.missing_eos_rule("raft"),
+    lengths.missing_eos_rule(PpoConfig),
+    lengths.missing_eos_rule(RaftConfig),
     # Phase.REWARD
     rewards.RAW_KL_COEF,
     rewards.WEIGHTS,
@@ -60,8 +61,17 @@ MODES = {
 
 
 def rules_of(stage: str, *phases: Phase) -> list[AutomaticRule]:
-    """Return a stage's rules of these phases, or of all."""
-    return [rule for rule in RULES if stage in rule.stages.split() and (rule.phase in phases or not phases)]
+    """Return the rules of a stage's config class in these phases, or in all.
+
+    A later rule replaces an earlier one of the same name, so a subclass's rule must follow its parent's.
+    """
+    by_name = {rule.name: rule for rule in RULES if issubclass(STAGES[stage].config, rule.config)}
+    return [rule for rule in by_name.values() if rule.phase in phases or not phases]
+
+
+def stages_of(rule: AutomaticRule) -> list[str]:
+    """Return the stages that apply a rule; `ppo` includes `grpo`."""
+    return [name for name, stage in STAGES.items() if not stage.alias and rule in rules_of(name)]
 
 
 def composed_options(stage: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import itertools
 import re
 from fnmatch import fnmatch
 from functools import cache
@@ -18,8 +19,8 @@ from rlhf_cli.options.automatic.facts import REWARD_STD, TRIALS
 from rlhf_cli.options.automatic.models import MEMORY_OPTIONS
 from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import ChosenValues, Inputs, Phase, UndeclaredRead
-from rlhf_cli.options.automatic.table import MODES, RULES
-from rlhf_cli.options.schema import STAGES, flatten, to_dict
+from rlhf_cli.options.automatic.table import MODES, RULES, stages_of
+from rlhf_cli.options.schema import STAGES, RlConfig, StageInfo, SupervisedConfig, flatten, to_dict
 from rlhf_cli.options.schema.edits import frozen, option_in, with_options
 from rlhf_cli.training.run.automatic import read_history
 from tests.support import ROOT
@@ -47,11 +48,31 @@ def planted_record(rule):
     return Record.of(record.manifest_entries)
 
 
-def test_the_table_is_in_the_order_of_the_phases_and_names_each_rule_once():
+def test_the_table_is_in_the_order_of_the_phases():
     positions = [list(Phase).index(rule.phase) for rule in RULES]
     assert positions == sorted(positions)
-    names = [(stage, rule.name) for rule in RULES for stage in rule.stages.split()]
-    assert len(names) == len(set(names))
+
+
+@pytest.mark.parametrize("stage", STAGES.values(), ids=STAGES)
+def test_a_rule_is_replaced_only_by_that_of_a_subclass(stage):
+    matching = [rule for rule in RULES if issubclass(stage.config, rule.config)]
+    for earlier, later in itertools.combinations(matching, 2):
+        if earlier.name == later.name:
+            assert later.config is not earlier.config
+            assert issubclass(later.config, earlier.config)
+            assert later.phase is earlier.phase
+
+
+@pytest.mark.parametrize("stage", STAGES.values(), ids=STAGES)
+def test_a_subclass_inherits_the_rules_of_its_parent(stage, monkeypatch):
+    monkeypatch.setitem(STAGES, "new", StageInfo("new", type("NewConfig", (stage.config,), {}), ""))
+    assert table.rules_of("new") == table.rules_of(stage.stage)
+
+
+@pytest.mark.parametrize("loop", [SupervisedConfig, RlConfig])
+def test_every_stage_of_a_training_loop_has_a_rule_for_its_rate(loop, monkeypatch):
+    monkeypatch.setitem(STAGES, "new", StageInfo("new", loop, ""))
+    assert [rule.name for rule in table.rules_of("new") if "optim.lr" in rule.options] == ["rate"]
 
 
 @pytest.mark.parametrize("stage", [stage for stage in STAGES.values() if stage.trains], ids=lambda stage: stage.name)
@@ -67,12 +88,13 @@ def test_every_auto_has_a_rule_or_is_a_mode(stage):
 def test_a_rule_names_only_options_that_exist(rule):
     known = {f"{key}." for stage in STAGES.values() for key in stage.options}
     assert [key for key in rule.dependencies if not any(name.startswith(f"{key}.") for name in known)] == []
-    assert all(rule.options.keys() <= set(STAGES[stage].options) for stage in rule.stages.split())
+    assert all(rule.options.keys() <= set(STAGES[stage].options) for stage in stages_of(rule))
 
 
 @each_rule
 def test_reading_an_undeclared_option_fails(rule, monkeypatch):
-    inputs = Inputs(rule, composed_for(*command_for(rule)).config, {}, lambda key: True)
+    command = command_for(rule)
+    inputs = Inputs(rule, composed_for(*command).config, {}, lambda key: True)
     for read in inputs.__getitem__, inputs.is_unset:
         with pytest.raises(UndeclaredRead, match=r"train\.seed"):
             read("train.seed")
@@ -80,7 +102,7 @@ def test_reading_an_undeclared_option_fails(rule, monkeypatch):
         table, "RULES", [dataclasses.replace(each, reads=()) if each is rule else each for each in RULES]
     )
     with pytest.raises(UndeclaredRead, match=rule.name):
-        resolved(composed_for.__wrapped__(*command_for(rule)).config)
+        resolved(composed_for.__wrapped__(*command).config)
 
 
 @each_run_rule
