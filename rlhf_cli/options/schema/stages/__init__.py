@@ -1,14 +1,22 @@
-"""The stages by command, in the order of `rlhf --help`. Each is described at the end of its own file."""
+"""The stages by command. Each is a `StageInfo` at the end of a file of this package, where it is found."""
 
-from rlhf_cli.options.schema.stages.conversion import EXPORT, MERGE_LORA
-from rlhf_cli.options.schema.stages.distill import DISTILL
-from rlhf_cli.options.schema.stages.dpo import DPO
-from rlhf_cli.options.schema.stages.inference import ANNOTATE, EVALUATE, GENERATE, SCORE
-from rlhf_cli.options.schema.stages.kto import KTO
-from rlhf_cli.options.schema.stages.ppo import GRPO, PPO
-from rlhf_cli.options.schema.stages.raft import RAFT
-from rlhf_cli.options.schema.stages.rm import RM
-from rlhf_cli.options.schema.stages.sft import SFT
+import pkgutil
+from importlib import import_module
 
-_STAGES = (SFT, RM, DPO, KTO, PPO, GRPO, RAFT, DISTILL, MERGE_LORA, SCORE, GENERATE, EVALUATE, ANNOTATE, EXPORT)
-STAGES = {stage.name: stage for stage in _STAGES}
+from rlhf_cli.options.schema.stages.info import StageInfo
+
+# The order of `rlhf --help`. Any other stage comes last.
+_ORDER = "sft rm dpo kto ppo grpo raft distill merge-lora score generate evaluate annotate export"
+
+
+def _find_stages() -> dict[str, StageInfo]:
+    found: dict[str, StageInfo] = {}
+    for module in pkgutil.iter_modules(__path__, f"{__name__}."):
+        for value in vars(import_module(module.name)).values():
+            if isinstance(value, StageInfo):
+                assert found.get(value.name, value) is value, f"{module.name} has a second stage named {value.name}"
+                found[value.name] = value
+    return {name: found[name] for name in _ORDER.split()} | found
+
+
+STAGES = _find_stages()
