@@ -9,7 +9,7 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
-from tests.support.conversations import ASKED, CHAT, save, say
+from tests.support.conversations import ASKED, CHAT, TOOLS, save, say
 from tests.support.data_layouts import (
     CANDIDATES,
     PAIR,
@@ -31,6 +31,25 @@ def test_other_layouts_give_the_tokens_of_ours(tmp_path, name, extension):
     plain = save(tmp_path / "plain.jsonl", [ours] * 2)
     for stage in stages:
         assert tokens(stage, path) == tokens(stage, plain), stage
+
+
+SIDES = {"chosen": CHAT, "rejected": [*ASKED, say("assistant", "Fern")]}
+PAIRS = {name: row for name, (row, _, stages) in (SERVICES | TRAINERS).items() if "rm" in stages} | {
+    "with a text": PAIR | {"text": "Tree? Oak"},
+    "conversations with an answer": SIDES | {"question": "Tree?", "answer": "Oak"},
+    "conversations under other names": {f"{name}_response": side for name, side in SIDES.items()},
+    "lists of responses": PAIR | {"chosen": ["Oak"], "rejected": ["Fern", "Moss"], "num_correct": 1},
+    "labelled pair": {"system": "Be brief.", "input": "Tree?", "output_1": "Oak", "output_2": "Fern", "label": 1},
+}
+
+
+@pytest.mark.parametrize("extension", ["jsonl", "parquet", "csv"])
+@pytest.mark.parametrize("name", PAIRS)
+def test_the_prompts_of_a_file_are_read_if_rm_accepts_its_pairs(tmp_path, name, extension):
+    path = save(tmp_path / f"pairs.{extension}", [PAIRS[name]] * 2)
+    assert tokens("rm", path)
+    prompt = {"prompt": ASKED} | ({"tools": TOOLS} if name == "openai" else {})
+    assert tokens("prompts", path) == tokens("prompts", save(tmp_path / "prompts.jsonl", [prompt] * 2))
 
 
 def read(path, **options):

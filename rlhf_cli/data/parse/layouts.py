@@ -38,10 +38,10 @@ Values = dict[str, Any]
 
 
 def usable_formats(data: SourceConfig) -> Collection[str]:
-    """Return the formats in which the stage may read a row."""
+    """Return the formats that the stage prefers for a row. The prompt of a comparison is read as `rlhf rm` does."""
     if data.format != "auto":
         return (data.format,)
-    if isinstance(data, ComparisonDataConfig):
+    if isinstance(data, ComparisonDataConfig | PromptSourceConfig):
         return COMPARISONS
     if isinstance(data, FeedbackDataConfig):
         return ("text2text", "conversation", "paired")
@@ -66,8 +66,7 @@ def standard_row(data: SourceConfig, row: Row | RowError, file_format: str | Non
         return error
     values = _from_palm(values)
     values = _from_lone_conversation(values)
-    # A stage that takes only prompts keeps the names of the other columns, since reward functions receive them.
-    if not isinstance(data, PromptSourceConfig):
+    if not _keeps_names(values, data):
         formats = usable_formats(data)
         try:
             values = _from_benchmark(values, row, formats if file_format is None else (file_format,), data)
@@ -82,6 +81,13 @@ def standard_row(data: SourceConfig, row: Row | RowError, file_format: str | Non
         others = values if isinstance(data, PromptSourceConfig) else _without(values, "problem")
         values = {"prompt": values["problem"]} | others
     return row if values is row.values else row._replace(values=values)
+
+
+def _keeps_names(values: Values, data: SourceConfig) -> bool:
+    """A stage that takes only prompts converts no more than it must, since reward functions get the other columns."""
+    if not isinstance(data, PromptSourceConfig) or data.format == "paired" or {"chosen", "rejected"} <= values.keys():
+        return False
+    return "problem" in values or not CONTENT_COLUMNS.isdisjoint(values)
 
 
 def _without(values: Values, *columns: str) -> Values:
