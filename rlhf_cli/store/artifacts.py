@@ -30,6 +30,7 @@ from rlhf_cli.store.stored_heads import (
     conversion_code,
     find_head,
     stored_moments,
+    stored_tensors,
 )
 from rlhf_cli.store.versions import in_other_versions, in_renamed_runs
 
@@ -321,7 +322,15 @@ def find_adapter(path: str, allow_pickle: bool = False) -> Artifact:
     if "adapter_model.safetensors" not in weights and not allow_pickle:
         wrong = f"{folder} has pickled weights only (adapter_model.bin), which can run code when they are read"
         raise ModelError(f"{wrong}; if you trust their source, set merge.allow_pickle=true (tensors only are read)")
+    _check_adapter_head(folder)
     return _as_adapter(found)  # also where a whole model is beside
+
+
+def _check_adapter_head(folder: Path) -> None:
+    """Raise ModelError for an encoder's adapter. PEFT stores its head as `classifier`, and a decoder's as `score`."""
+    if any(name.startswith("classifier.") for name in stored_tensors(folder, is_adapter=True)):
+        wrong = f"{folder} is the adapter of an encoder (its head is `classifier`), but only those of decoders are read"
+        raise ModelError(f"{wrong}; merge it with PEFT's merge_and_unload(), and use the merged model")
 
 
 def find_readable(path: str, *kinds: str, weights: bool = True) -> Artifact:
@@ -337,6 +346,7 @@ def find_readable(path: str, *kinds: str, weights: bool = True) -> Artifact:
         return find_model(path, *kinds, weights=weights)
     if not (Path(found.path) / "adapter_model.safetensors").is_file():
         raise ModelError(f"{found.path} has no adapter_model.safetensors (pickled adapters are not read)")
+    _check_adapter_head(Path(found.path))
     if not found.base or not (Path(found.base).is_dir() or is_hub_id(found.base)):
         wrong = f"{found.path} is an adapter whose base model is missing ({found.base or 'it names none'})"
         merge = f"rlhf merge-lora merge.adapter={found.path} merge.base=..."

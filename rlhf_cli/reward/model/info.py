@@ -15,14 +15,12 @@ from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.trained_format import turn_marks
 from rlhf_cli.distributed.ranks import out_of_memory
-from rlhf_cli.errors import ModelError
+from rlhf_cli.errors import ModelError, UnknownStructure
 from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.classes import CLASSIFIER, is_classifier
-from rlhf_cli.models.heads.reward_head import (
-    label_names,
-)
+from rlhf_cli.models.heads.reward_head import label_names, reads_last_token
 from rlhf_cli.models.heads.score_token import find_score_token, read_scoring_config, trained_on
-from rlhf_cli.models.load import num_positions
+from rlhf_cli.models.load import meta_model, num_positions
 from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
@@ -104,9 +102,20 @@ def _describe_input(
     if config.show_reasoning is False:
         sees += ", without reasoning"
     token = find_score_token(found, architecture, tokenizer, config.template)._replace(append_eos=config.append_eos)
-    if is_causal(architecture) and token.reads_as_text(template, is_conversation=config.sees == "dialogue"):
+    is_text = token.reads_as_text(template, is_conversation=config.sees == "dialogue")
+    if is_text and not pools_itself(found, architecture):
         sees += ", with an appended EOS" if config.append_eos else ", without an appended EOS; see append_eos"
     return sees
+
+
+def pools_itself(found: Artifact, architecture: PretrainedConfig) -> bool:
+    """Whether a model computes its score in its own way, as an encoder does, rather than at its last token."""
+    if not is_causal(architecture):  # which is true of many encoders' configs, too
+        return True
+    try:
+        return found.base is None and not reads_last_token(meta_model(architecture))
+    except UnknownStructure:
+        return True
 
 
 def score_token_of(config: RewardSourceConfig, info: RewardModelInfo) -> ScoreToken:
