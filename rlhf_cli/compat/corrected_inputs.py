@@ -12,7 +12,7 @@ from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.heads.pooled_head import is_pooled
 from rlhf_cli.models.tokenizer import tokenizer_digest
 from rlhf_cli.options.schema import RewardSourceConfig
-from rlhf_cli.reward.model.info import RewardModelInfo, expected_marks, score_token_of
+from rlhf_cli.reward.model.info import RewardModelInfo, expected_marks, pools_itself, score_token_of
 from rlhf_cli.reward.model.inputs import as_conversation
 from rlhf_cli.reward.source import ResponseFormat, ScoredText
 from rlhf_cli.store.artifacts import find
@@ -69,3 +69,10 @@ def reads_other_format(config: RewardSourceConfig, info: RewardModelInfo, texts:
     follows_record = config.template == "auto" and config.sees == "dialogue"
     is_corrected = follows_record and info.found.template != find(info.found.named).template
     return is_corrected and any(not isinstance(text.prompt, str) for text in texts)
+
+
+def had_pairs(config: RewardSourceConfig, info: RewardModelInfo, texts: Iterable[ScoredText]) -> bool:
+    """Whether release 0.9.0 gave a classifier the prompt and the response of one of these texts as a pair."""
+    if config.type != "classifier" or config.sees == "response" or info.template.name != "none":
+        return False
+    return pools_itself(info.found, info.architecture) and any(not isinstance(text.prompt, str) for text in texts)

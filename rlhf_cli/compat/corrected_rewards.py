@@ -9,7 +9,7 @@ from typing import Any
 
 from rlhf_cli.common.notices import CORRECTED_REWARD, notify
 from rlhf_cli.compat.corrected_cells import has_corrected_booleans
-from rlhf_cli.compat.corrected_inputs import has_other_frame, reads_other_format, reads_other_tokens
+from rlhf_cli.compat.corrected_inputs import had_pairs, has_other_frame, reads_other_format, reads_other_tokens
 from rlhf_cli.compat.foreign_references import has_foreign_references
 from rlhf_cli.compat.quoted_scale import has_doubtful_grades
 from rlhf_cli.compat.release import last_started_before, started_before
@@ -31,7 +31,7 @@ from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.stops import kept_part
 
 # The releases with corrections, and the RL loop state that each stores.
-STATE_VERSIONS = {"0.7.0": 3, "0.8.0": 4, "0.9.0": 5}
+STATE_VERSIONS = {"0.7.0": 3, "0.8.0": 4, "0.9.0": 5, "0.10.0": 6}
 # These names enter the keys of stored scores; their descriptions do not.
 CORRECTIONS = {
     "score_token": "a reward model from another tool is read as in that tool",
@@ -43,8 +43,10 @@ CORRECTIONS = {
     "quoted_scale": "a scale that a judge mentions is not taken for its grade",
     "booleans": "your code gets a table's booleans in another type",
     "model_format": "a reward model gets a chat template only if it was trained with it, and then for every prompt",
+    "one_text": "a classifier reads a prompt and its response as one text, not as a pair",
 }
-OF_MODELS = {"score_token", "closing_tag", "model_text", "frame", "model_format"}  # these change reward models' scores
+# These change reward models' scores.
+OF_MODELS = {"score_token", "closing_tag", "model_text", "frame", "model_format", "one_text"}
 
 Texts = Callable[[], Iterable[ScoredText]]  # reads the data, so it is called only if needed
 
@@ -99,7 +101,14 @@ def corrections(
         names += corrections_of_0_8(rewards, texts, run_dir, None if environment.is_enabled else format, has_code)
     if "0.9.0" in releases:
         names += corrections_of_0_9(rewards, texts)
+    if "0.10.0" in releases:
+        names += corrections_of_0_10(rewards, texts)
     return names
+
+
+def corrections_of_0_10(rewards: Rewards, texts: Texts) -> list[str]:
+    is_corrected = any(had_pairs(config, info, texts()) for config, info in _models(rewards))
+    return ["one_text"] if is_corrected else []
 
 
 def corrections_of_0_9(rewards: Rewards, texts: Texts) -> list[str]:
@@ -139,15 +148,16 @@ def score_revisions(run_dir: Path, rewards: Rewards, texts: Texts) -> dict[str, 
         revised["model_inputs"] = 3
     if started_before(run_dir, "0.8.0") and (names := corrections_of_0_8(rewards, texts, run_dir)):
         revised["corrections"] = names
-    if started_before(run_dir, "0.9.0") and (names := corrections_of_0_9(rewards, texts)):
-        revised["corrections"] = [*revised.get("corrections", ()), *names]
+    for release, find in (("0.9.0", corrections_of_0_9), ("0.10.0", corrections_of_0_10)):
+        if started_before(run_dir, release) and (names := find(rewards, texts)):
+            revised["corrections"] = [*revised.get("corrections", ()), *names]
     return revised
 
 
 def evaluation_revisions(config: RewardConfig, texts: Texts) -> list[str]:
     """The same for `rlhf evaluate`, whose stored scores may outlive the manifest that names their release."""
-    models = [source for source in config.sources if source.is_model]
-    return corrections_of_0_9(open_rewards(RewardConfig(models), None), texts) if models else []
+    models = open_rewards(RewardConfig([source for source in config.sources if source.is_model]), None)
+    return corrections_of_0_9(models, texts) + corrections_of_0_10(models, texts)
 
 
 def _corrections_of_0_7(config: Any, rewards: Rewards, format: ResponseFormat, texts: Texts) -> list[str]:

@@ -8,7 +8,13 @@ import pytest
 
 from rlhf_cli.commands.report.runs import read_runs
 from rlhf_cli.common.files import digest_file
-from rlhf_cli.compat.corrected_rewards import corrections_of_0_8, forget_corrected_scores, has_corrected_model
+from rlhf_cli.compat.corrected_rewards import (
+    corrections_of_0_8,
+    evaluation_revisions,
+    forget_corrected_scores,
+    has_corrected_model,
+    score_revisions,
+)
 from rlhf_cli.data.parse.transcripts import as_prompt, parse_transcript
 from rlhf_cli.data.rows import Message
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
@@ -29,6 +35,7 @@ from tests.support.handoff_runs import (
     notices_of,
     rows_in,
 )
+from tests.support.reward_models import write_decoder, write_encoder, write_run
 from tests.support.stage_cases import write_rows
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -95,7 +102,7 @@ def test_score_discards_the_parts_of_a_corrected_model(sees, is_corrected, proje
 def as_earlier_checkpoint(run_dir, version=2, release="0.6.0"):
     file = run_dir / "checkpoints/step_00000001/loop_state.json"
     digest = digest_file(file)
-    file.write_text(file.read_text().replace('"version": 5', f'"version": {version}'))
+    file.write_text(file.read_text().replace('"version": 6', f'"version": {version}'))
     digests = file.with_name("digests.json")
     digests.write_text(digests.read_text().replace(digest, digest_file(file)))
     update_manifest(run_dir, started_by=release, status="running")
@@ -118,6 +125,43 @@ def test_a_resumed_run_compares_only_evaluations_of_one_reward(stage, stop, comp
     state = json.loads((run_dir / "checkpoints/step_00000003/loop_state.json").read_text())["loop"]
     assert [evaluation["iteration"] for evaluation in state["evaluations"]] == compared
     assert len(notices_of(run_dir, "scoring_changed")) == (0 not in compared)
+
+
+@pytest.mark.parametrize(
+    ("write", "options", "prompt", "is_corrected"),
+    [
+        (write_encoder, {}, (Message("user", "why"),), True),
+        (write_encoder, {}, "why", False),
+        (write_encoder, {"type": "model"}, (Message("user", "why"),), False),
+        (write_encoder, {"sees": "response"}, (Message("user", "why"),), False),
+        (write_encoder, {"template": "hh"}, (Message("user", "why"),), False),
+        (write_decoder, {}, (Message("user", "why"),), False),
+    ],
+)
+def test_only_a_classifier_that_read_pairs_counts_as_corrected(write, options, prompt, is_corrected, tmp_path):
+    write(tmp_path / "model", labels=["bad", "good"])
+    source = RewardSourceConfig(**{"type": "classifier", "path": str(tmp_path / "model"), "label": "good"} | options)
+    rewards = open_rewards(RewardConfig([source]), None)
+    texts = [ScoredText(prompt, "no")].copy
+    expected = ["one_text"] * is_corrected
+    assert evaluation_revisions(rewards.config, texts) == expected
+    for release, names in (("0.9.0", expected), ("0.10.0", [])):
+        run_dir = write_run(tmp_path / release, started_by=release)
+        assert score_revisions(run_dir, rewards, texts).get("corrections", []) == names
+
+
+def test_a_run_on_a_classifier_that_read_pairs_forgets_its_scores_once(project):
+    policy = write_model(project.folder / "policy", LIKE_QWEN)
+    write_encoder(project.folder / "mood", ["bad", "good"])
+    words = [f"model.path={policy}", f"reward.sources=[{{type: classifier, path: {project.folder}/mood, label: good}}]"]
+    words += ["train.save_every=1", "train.eval_every=1", f"data.eval_path={project.folder}/pairs.jsonl"]
+    run_dir = project.run("raft", *words)
+    as_earlier_checkpoint(run_dir, version=5, release="0.9.0")
+    for length in (2, 3):
+        project.run("raft", *words, f"raft.num_iterations={length}")
+    state = json.loads((run_dir / "checkpoints/step_00000003/loop_state.json").read_text())["loop"]
+    assert [evaluation["iteration"] for evaluation in state["evaluations"]] == [1, 2]
+    assert len(notices_of(run_dir, "scoring_changed")) == 1
 
 
 @pytest.mark.parametrize(("stop", "keeps_baseline"), [("</answer>", False), ("Human", True)])

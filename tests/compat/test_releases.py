@@ -371,7 +371,7 @@ def test_stored_evaluations_are_scored_again_with_todays_rules(sampled_scores, r
     expected = (sum(rewards) + min(rewards) - 0.1) / (len(rewards) + 1)
     assert api.metrics(run_dir)["eval_reward_before"] == as_stored(expected)
     state = saved_state(max(run_dir.glob("checkpoints/step_*")))
-    assert (state["version"], state["evaluations"][0]["tiers"]["reward"][0]) == (5, Tier.DISCARDED)
+    assert (state["version"], state["evaluations"][0]["tiers"]["reward"][0]) == (6, Tier.DISCARDED)
 
 
 @pytest.mark.parametrize(

@@ -10,21 +10,24 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from peft import PeftModel
+from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForSequenceClassification, CTRLConfig, CTRLForSequenceClassification
 
+from rlhf_cli.data.parse.formats import parse_row
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, tokenize_rows
-from rlhf_cli.data.rows import DialogueRow, Message
+from rlhf_cli.data.rows import DialogueRow, Message, Row
 from rlhf_cli.data.sample import Response, Sample
 from rlhf_cli.errors import ConfigError, DataError, ModelError
 from rlhf_cli.models.load import grow_embeddings
-from rlhf_cli.options.schema import PromptDataConfig
+from rlhf_cli.options.schema import MergeConfig, PromptDataConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs
 from rlhf_cli.reward.model.source import measured
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
+from rlhf_cli.training.merge import find_inputs
+from tests.support.conversations import say
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.reward_models import (
     word_tokenizer,
@@ -149,6 +152,47 @@ def test_an_encoder_judges_prompt_and_answer_as_a_pair(tmp_path: Path, roberta: 
     assert reward.score(None, ["the floor is low"]) == in_parts
 
 
+@pytest.mark.parametrize(
+    ("prompt", "response", "whole"),
+    [
+        ("the room is", " good .", "the room is good ."),
+        ("the fl", "oor is low", "the floor is low"),
+        ("\n\nHuman: why\n\nAssistant:", "no", "\n\nHuman: why\n\nAssistant: no"),
+        ([say("system", "yes"), say("user", "why")], "no", "System: yes\n\nUser: why\n\nAssistant: no"),
+        ([say("user", "why"), say("assistant", "the fl", prefix=True)], "oor", "User: why\n\nAssistant: the floor"),
+    ],
+)
+def test_a_classifier_reads_one_text(tmp_path: Path, prompt: Any, response: str, whole: str) -> None:
+    model = write_encoder(tmp_path, ["bad", "good"]).eval()
+    reward = open_reward(tmp_path, type="classifier", label="good", measure="logit")
+    raw = Row({"prompt": prompt}, "a.jsonl:1")
+    text = ScoredText(parse_row(raw, "prompts").prompt, response)
+    ids = word_tokenizer()(whole).input_ids
+    assert reward.rewards.sources[0].reader.inputs([text]).token_ids == [ids]
+    assert reward.rewards.score([text]).total.item() == close(logits(model, ids)[1].item())
+
+
+def test_append_eos_is_suggested_only_where_it_is_accepted(tmp_path: Path) -> None:
+    write_encoder(tmp_path / "encoder", ["score"])
+    write_decoder(tmp_path / "decoder", is_published=True)
+    assert "see append_eos" not in str(open_reward(tmp_path / "encoder").rewards.describe())
+    assert "see append_eos" in str(open_reward(tmp_path / "decoder").rewards.describe())
+
+
+def test_the_adapter_of_an_encoder_is_rejected_with_advice_that_works(tmp_path: Path) -> None:
+    write_encoder(tmp_path / "bert", ["score"])
+    base = AutoModelForSequenceClassification.from_pretrained(tmp_path / "bert")
+    model = get_peft_model(base, LoraConfig(task_type="SEQ_CLS", r=2, init_lora_weights=False)).eval()
+    model.save_pretrained(tmp_path / "adapter")
+    with pytest.raises(ModelError, match=r"^reward\.sources\[0\]\.path: .*encoder.*merge_and_unload"):
+        open_reward(tmp_path / "adapter")
+    with pytest.raises(ModelError, match=r"^merge\.adapter: .*encoder.*merge_and_unload"):
+        find_inputs(MergeConfig(adapter=str(tmp_path / "adapter")))
+    expected = logits(model, word_tokenizer()("good").input_ids).tolist()
+    model.merge_and_unload().save_pretrained(tmp_path / "bert")
+    assert open_reward(tmp_path / "bert").score(None, ["good"]) == close(expected)
+
+
 def test_an_encoder_keeps_part_of_both_texts(tmp_path: Path) -> None:
     write_encoder(tmp_path / "bert", ["bad", "good"])
     reward = open_reward(tmp_path / "bert", label="good", measure="probability")
@@ -248,8 +292,8 @@ def test_what_is_given_from_python_is_checked(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"sources\[0\]\.lable: is not an option; did you mean label\?"):
         open_reward(tmp_path / "rm", lable="happy")
     reward = open_reward(tmp_path / "rm")
-    say = lambda role: reward.score([[{"role": role, "content": "Why?"}]], ["So."])
-    assert say("human") == say("user") == reward.score(np.array(["Why?"]), np.array(["So."]))
+    said = lambda role: reward.score([[{"role": role, "content": "Why?"}]], ["So."])
+    assert said("human") == said("user") == reward.score(np.array(["Why?"]), np.array(["So."]))
     assert reward.score([], []) == []
     for prompts, responses, message in [
         (None, "a floor", "responses is a string"),

@@ -124,11 +124,16 @@ def _checked(rows: Sequence[EncodedRow | RowError]) -> Iterator[EncodedRow]:
         yield row
 
 
-def encoder_inputs(tokenizer: Any, template: Template, texts: Sequence[ScoredText], max_length: int) -> Inputs:
+def encoder_inputs(
+    tokenizer: Any, template: Template, texts: Sequence[ScoredText], max_length: int, as_pair: bool
+) -> Inputs:
     """The tokens for a model that pools by itself: an encoder, or a decoder with its own head.
 
-    A conversation has the tokens of `apply_chat_template`. Without a template, prompt and response are a pair of texts,
-    which is how encoders are trained to judge a response.
+    A conversation has the tokens of `apply_chat_template`.
+
+    Args:
+        as_pair: Without a template, prompt and response are a pair of texts, which is how encoders are trained to judge
+            a response. Otherwise they are one text, as a classifier has read in its training.
     """
 
     def encode(*parts: str, **options: bool) -> Any:
@@ -138,10 +143,10 @@ def encoder_inputs(tokenizer: Any, template: Template, texts: Sequence[ScoredTex
         adds_special_tokens = True
         if isinstance(text.prompt, str):
             whole = text.prompt + text.response.removeprefix(text.opening)
+        elif template.name == "none" and as_pair:
+            return encode(_as_text(text.prompt), text.transcript)
         elif template.name == "none":
-            is_transcript = any(message.written for message in text.prompt)
-            prompt = "".join(written_turns(text.prompt)) if is_transcript else plain_prompt(text.prompt)
-            return encode(prompt, text.transcript)
+            whole = _joined(text.prompt, text.transcript)
         else:
             whole = rendered_text(text.conversation, template, tokenizer.special_tokens_map)
             adds_special_tokens = template.add_special_tokens and template.name != "tokenizer"
@@ -162,3 +167,16 @@ def encoder_inputs(tokenizer: Any, template: Template, texts: Sequence[ScoredTex
         if types := found.get("token_type_ids"):
             type_ids.append([types[position] for position in kept])
     return Inputs(token_ids, type_ids or None, truncated)
+
+
+def _as_text(messages: Sequence[Message]) -> str:
+    is_transcript = any(message.written for message in messages)
+    return "".join(written_turns(messages)) if is_transcript else plain_prompt(messages)
+
+
+def _joined(prompt: Sequence[Message], response: str) -> str:
+    """A response continues a lone prompt or a prefill. In a conversation with marked turns, it gets a mark, too."""
+    is_lone = len(prompt) == 1 and prompt[0].role == "user" and not prompt[0].written
+    if is_lone or not prompt or prompt[-1].is_prefill:
+        return _as_text(prompt) + response
+    return _as_text((*prompt, Message("assistant", response)))

@@ -97,7 +97,8 @@ class ModelReader:
         texts = [self._as_read(text, reserved) for text in texts]
         try:
             if self.encoder is None:
-                return encoder_inputs(self.info.tokenizer, self.template, texts, self.max_length)
+                as_pair = self.config.type == "model"
+                return encoder_inputs(self.info.tokenizer, self.template, texts, self.max_length, as_pair)
             return decoder_inputs(self.encoder, self.template, texts, self.max_length, self.score_token, self.is_pooled)
         except ImagesTooLong as error:
             key = self.info.key

@@ -46,7 +46,7 @@ class RlState:
     """
 
     data_digest: str
-    version: int = 5
+    version: int = 6
     iteration: int = 0
     steps: int = 0
     cursor: int = 0
