@@ -45,6 +45,7 @@ grpo reward=math -> reward.sources=[{type: math}]
 ppo grpo.kl_coef=0.1 -> use ppo.kl_coef=0.1
 ppo optim.beta=0.9 -> did you mean optim.betas?
 raft ppo.num_iterations=3 -> raft.num_iterations=3
+raft num_train_epochs=4 -> use raft.epochs=4
 raft num_generations=8 -> raft.top_fraction=0.125
 dpo beta=0.2 -> dpo.beta=0.2
 dpo loss_type=hinge -> dpo.loss=... (allowed: one of sigmoid, ipo, simpo, orpo or FILE.py:FUNCTION)
@@ -76,7 +77,7 @@ sft data=rows.jsonl -> data.path=rows.jsonl
 sft rows.jsonl -> data.path=rows.jsonl
 sft lora=r8 -> lora=r16 lora.r=8
 sft lora=true -> use lora=r16
-sft lora.rank=8 -> use lora=r16 lora.r=8
+sft lora.rank=8 -> use lora.r=8
 sft lora=qlora lora.rank=8 -> use lora.r=8
 sft deepspeed=ds_z3_offload -> deepspeed=zero3_offload
 sft val_size=0.1 -> data.validation_split_percentage=10
@@ -107,6 +108,11 @@ sft pure_bf16=true -> model.dtype=bf16
 sft disable_gradient_checkpointing=true -> model.gradient_checkpointing=false
 sft enable_thinking=False -> data.chat_template_kwargs.enable_thinking=false
 sft enable_liger_kernel=true -> not needed
+sft save_strategy=epoch -> use train.save_every=... train.keep_checkpoints=...
+ppo save_strategy=steps -> use train.save_every=... train.keep_checkpoints=...
+sft save_strategy=no -> not needed
+sft save_steps=4 -> use train.save_every=4
+sft eval_steps=4 -> use train.eval_every=4
 """
 
 
@@ -153,6 +159,21 @@ def test_the_keys_of_a_file_get_hints_but_their_values_are_not_quoted(tmp_path):
     assert "optim.lr=0.5" in found["train.lr"]
     assert "secret" not in found["api_key"]
     assert all(f"(in {path}:" in message for message in found.values())
+
+
+@pytest.mark.parametrize(
+    ("word", "key", "value"),
+    [("lora.lora_alpha=16", "lora.alpha", 16), ("load_in_4bit=true", "model.quantization", "nf4")],
+)
+@pytest.mark.parametrize(("text", "rank"), [("lora: {r: 8}", 8), ("train: {seed: 1}", 16)])
+def test_following_a_hint_turns_lora_on_and_keeps_the_rank_of_a_file(tmp_path, text, rank, word, key, value):
+    path = tmp_path / "own.yaml"
+    path.write_text(text)
+    advised = shlex.split(hint("sft", f"conf={path}", word).partition("; use ")[2])
+    composed = compose_stage("sft", [f"conf={path}", *advised])
+    config = dict(flatten(composed.values))
+    assert composed.problems == []
+    assert (config["lora.enabled"], config["lora.r"], config[key]) == (True, rank, value)
 
 
 # --- every suggestion is accepted

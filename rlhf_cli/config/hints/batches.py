@@ -132,10 +132,9 @@ def epochs(request: Request) -> Advice | None:
         return unneeded("max_steps overrides it")
     if "train.epochs" in command.options:
         return command.assign("train.epochs", request.value)
-    key = _iterations_key(request)
-    if key == "raft.num_iterations":
-        return Advice({key: UNKNOWN}, "the length of a run is set in iterations; raft.epochs is per iteration")
-    if key is None:
+    if "raft.epochs" in command.options:
+        return command.assign("raft.epochs", request.value, "in each iteration; raft.num_iterations sets their number")
+    if (key := _iterations_key(request)) is None:
         return None
     note = "the length of a run is set in iterations: epochs x prompts x responses per prompt / responses per iteration"
     return Advice({key: UNKNOWN}, note)
@@ -149,18 +148,19 @@ def episodes(request: Request) -> Advice | None:
     return Advice({"ppo.num_iterations": value}, "episodes / responses per iteration")
 
 
-def _interval(request: Request, key: str) -> Advice | None:
+def interval(request: Request) -> Advice | None:
+    key = "train.eval_every" if request.name.startswith("eval") else "train.save_every"
     if key not in request.command.options:
         return None
     return _in_iterations(request, key) if _iterations_key(request) else request.command.assign(key, request.value)
 
 
-def save_steps(request: Request) -> Advice | None:
-    return _interval(request, "train.save_every")
-
-
-def eval_steps(request: Request) -> Advice | None:
-    return _interval(request, "train.eval_every")
+def save_strategy(request: Request) -> Advice | None:
+    if "train.save_every" not in request.command.options:
+        return None
+    settings = {"train.save_every": UNKNOWN, "train.keep_checkpoints": UNKNOWN}
+    note = "" if _iterations_key(request) else "--dry-run shows the steps of an epoch"
+    return Advice(settings, note) if request.is_on else unneeded()
 
 
 def logging_steps(request: Request) -> Advice | None:
@@ -204,8 +204,8 @@ RULES: dict[Callable[[Request], Advice | None], str] = {
     iterations: "num_iterations iterations iters num_iters max_iters max_iterations num_raft_iteration",
     epochs: "epochs num_train_epochs num_epochs n_epochs max_epochs",
     episodes: "total_episodes",
-    save_steps: "save_steps save_interval checkpoint_every",
-    eval_steps: "eval_steps eval_interval",
+    interval: "save_steps save_interval checkpoint_every eval_steps eval_interval",
+    save_strategy: "save_strategy",
     logging_steps: "logging_steps log_every log_steps",
     candidates: "num_generations samples_per_prompt n_samples_per_prompt num_candidates best_of k",
     max_length: "max_length max_seq_length max_seq_len max_len cutoff_len max_prompt_length max_completion_length",

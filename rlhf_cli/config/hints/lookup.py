@@ -89,8 +89,7 @@ def _with_needs(advice: Advice, request: Request) -> Advice:
                 needs |= settings
     if needs and (_is_switched_off(needs, request) or set(advice.settings.values()) == {"false"}):
         return unneeded("the feature is off")
-    if request.given.keys() & {"conf", "lora.enabled", *values.RULES[values.lora].split()}:
-        needs.pop("lora", None)  # it would replace the rank and the targets
+    needs.pop("lora.enabled", None)  # any other option of LoRA turns it on
     if "use_vllm" in request.given:
         needs.pop("generation.engine", None)
     return advice._replace(settings=needs | dict(advice.settings))
@@ -98,7 +97,7 @@ def _with_needs(advice: Advice, request: Request) -> Advice:
 
 def _is_switched_off(needs: Mapping[str, str], request: Request) -> bool:
     """Whether another argument turns off what an option needs. Other tools ignore the option then."""
-    if "lora" in needs:
+    if "lora.enabled" in needs:
         switches = request.given.keys() & values.RULES[values.lora].split()
         choices = [values.lora(request._replace(name=name, value=request.given[name])) for name in switches]
         return any(choice and choice.settings.get("lora") == "none" for choice in choices)

@@ -108,7 +108,7 @@ SAME = {
 
 # What an option needs in order to take effect, by the start of its key.
 NEEDS = {
-    "lora.": {"lora": "r16"},
+    "lora.": {"lora.enabled": "true"},
     "model.arch.": {"model.init": "scratch"},
     "model.trainable.last_layers": {"model.trainable.mode": "last_layers"},
     "model.trainable.patterns": {"model.trainable.mode": "patterns"},
@@ -137,7 +137,7 @@ SECTIONS = {
 UNNEEDED = {
     "": "do_train overwrite_output_dir overwrite_cache remove_unused_columns dataset_num_proc plot_loss logging_dir"
     " preprocessing_num_workers dataloader_num_workers dataloader_pin_memory logging_strategy logging_first_step"
-    " log_level save_strategy save_safetensors save_only_model gradient_checkpointing_kwargs lora_task_type tf32"
+    " log_level save_safetensors save_only_model gradient_checkpointing_kwargs lora_task_type tf32"
     " ddp_find_unused_parameters ddp_timeout local_rank use_liger_kernel padding_free pad_to_multiple_of disable_tqdm"
     " per_device_eval_batch_size eval_accumulation_steps disable_dropout ds3_gather_for_generation vllm_mode"
     " enable_liger_kernel log_completions packing_strategy export_device export_legacy_format"

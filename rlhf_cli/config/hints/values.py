@@ -190,7 +190,7 @@ def quantization(request: Request) -> Advice | None:
         return unsupported(f"{key}=nf4 loads 4-bit weights")
     if not request.is_on:
         return unneeded()
-    return Advice({"lora": "r16", key: "nf4"} if "lora" in request.command.groups else {key: "nf4"})
+    return Advice({"lora.enabled": "true", key: "nf4"} if "lora" in request.command.groups else {key: "nf4"})
 
 
 def quantization_type(request: Request) -> Advice | None:
