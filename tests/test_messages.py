@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from rlhf_cli import cli
 from rlhf_cli.common.messages import tell
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.distributed.process import TQDM_IN_LOGS, LogFormatter
 from rlhf_cli.errors import LONGEST, masked, message, visible
 from rlhf_cli.reporting.display import Display
@@ -35,6 +36,7 @@ def test_nothing_is_obeyed_wherever_it_is_shown(text: str) -> None:
     display = Display(terminal, "lines", "sft")
     display.start(0, 9)
     display.say(text)
+    print_wrapped(text, terminal)
     display.step(1, {text: "1"})
     display.table(text, [(text, text)])
     display.grid(Table(text, [text], [[text]]))
@@ -80,6 +82,11 @@ def test_a_message_has_an_end(text: str) -> None:
 )
 def test_urls_are_shown_without_their_secrets(text: str, shown: str) -> None:
     assert masked(text) == masked(shown) == shown
+
+
+def test_the_lines_of_a_dry_run_hide_secrets_too(capsys: pytest.CaptureFixture[str]) -> None:
+    print_wrapped("reading https://user:secret@example.org/rows.jsonl?key=secret")
+    assert capsys.readouterr().out == "reading https://***@example.org/rows.jsonl?key=***\n"
 
 
 def test_a_file_with_a_hostile_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

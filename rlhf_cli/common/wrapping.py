@@ -1,4 +1,4 @@
-"""Wrap text between words for a terminal. A pipe or a file gets it unchanged. Standard library only.
+"""Wrap text between words for a terminal. A pipe or a file gets it unwrapped. Standard library only.
 
 Paths, commands and overrides never get a line break, even if they are wider than the terminal, so they can be copied.
 """
@@ -12,6 +12,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TextIO
 from unicodedata import east_asian_width
+
+from rlhf_cli.errors import masked, visible
 
 DEFAULT_WIDTH = 80
 
@@ -84,9 +86,9 @@ def wrap(text: str, width: int) -> str:
 
 
 def print_wrapped(text: str, stream: TextIO | None = None) -> None:
-    """Print a text to a stream, by default standard output."""
+    """Print a text, by default to standard output, with control characters escaped and URLs redacted."""
     stream = stream or sys.stdout
-    print(wrap(text, terminal_width(stream)), file=stream, flush=True)
+    print(wrap(visible(masked(text)), terminal_width(stream)), file=stream, flush=True)
 
 
 def print_help(text: str) -> None:

@@ -19,6 +19,7 @@ from peft import get_peft_model_state_dict
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.trained_format import TRAINED_ON
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
@@ -43,7 +44,7 @@ from rlhf_cli.store.artifacts import find, find_adapter
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
 from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.training.run.automatic import start_dry_run
-from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.inputs import load_policy_bundle, load_tokenizer_bundle, prepare_rows
 from rlhf_cli.training.run.model.build import model_config, model_start
 from rlhf_cli.training.run.model.start import Start, find_start, policy_config
 from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
@@ -74,7 +75,7 @@ def _write_supervised(config: SupervisedConfig, folder: Path) -> dict[str, Any]:
     bundle = load_tokenizer_bundle(config, folder.parent, None)
     labels = ()
     if config.HAS_SCORE_HEAD:
-        data = prepare_rows(config.data, bundle, print)
+        data = prepare_rows(config.data, bundle, print_wrapped)
         bundle = bundle.as_applied(config, data)
         labels = data.labels
     architecture = model_config(config, bundle, labels or None)
@@ -92,7 +93,7 @@ def _write_supervised(config: SupervisedConfig, folder: Path) -> dict[str, Any]:
 @_write_model.register
 def _write_rl(config: RlConfig, folder: Path) -> dict[str, Any]:
     folder.mkdir(parents=True)
-    bundle = pretrained_tokenizer_bundle(config.model, config.data)
+    bundle = load_policy_bundle(config)
     start = find_start(config.model.path, config.model.revision)
     architecture = policy_config(start, config.model)
     grow_vocab_size(architecture, len(bundle.tokenizer))
