@@ -202,6 +202,8 @@ def _explain(action: Action, found: RunComparison, run: StoredRun) -> tuple[Step
             return Step.START, [f"finished, but {missing}; creating it again"]
         case Action.RECREATE_FROM_CHECKPOINT:
             return resuming, [*notes, f"finished, but {missing}; creating it again from the last checkpoint"]
+        case Action.REJECT_CONFIG if Fact.OTHER_STAGE in found.facts:
+            raise refusal(f"{run.path} holds a run of another stage ({run.config['stage']}); use another run_dir")
         case Action.REJECT_CONFIG:
             raise _other_config(run.path, found)
         case Action.REJECT_OUTDATED:
@@ -343,7 +345,7 @@ def _outdated(run_dir: Path, found: RunComparison) -> OutdatedRun:
 
 
 def _other_config(run_dir: Path, found: RunComparison) -> ConfigError:
-    redo = "" if found.facts & (Fact.OTHER_STAGE | Fact.JUDGED) else "set resume=redo to replace it, "
+    redo = "" if Fact.JUDGED in found.facts else "set resume=redo to replace it, "
     has_only_rates = found.options.conflicts == found.options.rates
     can_resume = Fact.CHECKPOINT in found.facts or Fact.COMPLETE not in found.facts
     edited = "set resume=edited to continue at the new rate, " if has_only_rates and can_resume else ""

@@ -41,6 +41,14 @@ def store(command, run_dir):
     return resolver
 
 
+@pytest.mark.parametrize("resume", ["auto", "redo"])
+def test_the_run_of_another_stage_is_rejected_without_a_list_of_options(tmp_path, resume):
+    store(PPO, tmp_path)
+    (problem,) = plan_for(compose(PPO.replace("ppo", "raft"), tmp_path, resume)).error.problems
+    assert (problem.key, len(problem.message.splitlines())) == ("run_dir", 1)
+    assert "ppo" in problem.message.replace(str(tmp_path), "")
+
+
 @pytest.mark.parametrize(
     ("command", "coupled"), [("dpo", {"optim.lr"}), ("rm", set()), (PPO, {"optim.lr"})], ids=["dpo", "rm", "ppo"]
 )
