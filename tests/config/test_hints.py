@@ -86,7 +86,7 @@ sft validation_split=dev -> data.eval_split=dev
 ppo micro_batch_size=2 -> train.micro_batch_size=2
 sft ppo.kl_coef=1 -> belongs to `rlhf ppo` and `rlhf grpo`
 evaluate model.path=X -> evaluate.policies=[X]
-evaluate train.seed=3 -> evaluate.seed=3
+generate train.seed=3 -> generate.seed=3
 generate evaluate.policies=[X] -> model.path=X
 merge-lora model.path=X -> merge.adapter=X
 merge-lora runs/sft -> merge.adapter=runs/sft
@@ -108,6 +108,12 @@ sft pure_bf16=true -> model.dtype=bf16
 sft disable_gradient_checkpointing=true -> model.gradient_checkpointing=false
 sft enable_thinking=False -> data.chat_template_kwargs.enable_thinking=false
 sft enable_liger_kernel=true -> not needed
+sft default_system=Brief. -> use data.system_prompt=Brief.
+grpo system=Brief. -> use data.system_prompt=Brief.
+dpo default_system_message=Brief. -> use data.system_prompt=Brief.
+rm data.system_message=Brief. -> use data.system_prompt=Brief.
+sft model.system_prompt=Brief. -> use data.system_prompt=Brief.
+generate system_prompt=Brief. -> use data.system_prompt=Brief.
 sft save_strategy=epoch -> use train.save_every=... train.keep_checkpoints=...
 ppo save_strategy=steps -> use train.save_every=... train.keep_checkpoints=...
 sft save_strategy=no -> not needed
@@ -140,7 +146,9 @@ def test_a_hint_names_the_option_that_was_meant(case):
         "grpo ppo.ptx.data.template=hh",
         "generate generation.min_new_tokens=3",
         "merge-lora data.path=x",
-        "evaluate optim.lr=1",
+        "generate optim.lr=1",
+        "evaluate evaluate.judge.system_prompt=Brief.",
+        "evaluate evaluate.judge.system=Brief.",
     ],
 )
 def test_no_hint_is_given_where_nothing_fits(command):
@@ -346,6 +354,7 @@ def test_a_trl_dpo_command_is_translated(rlhf):
     [
         ("chat model.path=X", "rlhf chat X", "environment"),
         ("chat --model X --temperature 0.5", "rlhf chat X temperature=0.5", "model.path"),
+        ("chat runs/sft --default_system Brief.", "rlhf chat runs/sft system=Brief.", "data."),
         ("chat runs/sft --max-new-tokens 5", "rlhf chat runs/sft max_new_tokens=5", "generation"),
         ("sft --dry_run", "--dry-run", "run_dir"),
         ("sft --lr 1 --dry-run", "rlhf sft --dry-run optim.lr=1", "--lr 1"),

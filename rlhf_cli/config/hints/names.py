@@ -51,6 +51,7 @@ SAME = {
     "data.max_length": "max_length max_seq_length max_seq_len max_len seq_length seq_len cutoff_len block_size"
     " model_max_length context_length",
     "data.max_prompt_length": "prompt_max_len max_prompt_seq_len max_prompt_len",
+    "data.system_prompt": "system system_prompt system_message default_system default_system_message",
     "data.packing": "packing_samples neat_packing sample_packing",
     "generation.max_new_tokens": "max_completion_length response_length max_response_length generate_max_len max_tokens"
     " max_answer_seq_len generation.max_length",
@@ -103,7 +104,7 @@ SAME = {
     "raft.top_fraction": "top_reward_percentage",
     "export.push_to_hub": "hub_model_id export_hub_model_id repo_id",
     "export.quantization": "outtype quant quantize model.quantization",
-    "system": "system_prompt default_system",
+    "system": "system_prompt system_message default_system default_system_message",
 }
 
 # What an option needs in order to take effect, by the start of its key.
@@ -168,5 +169,5 @@ VAGUE = "name type enabled json train dropout action window coef"
 # Last parts of keys that say too little to identify an option in another section.
 GENERIC = (
     f"{VAGUE} path mode format url model prompt timeout python memory reference quantization batch_size max_length"
-    " max_tokens clip ratio loss revision num_prompts"
+    " max_tokens clip ratio loss revision num_prompts system system_prompt system_message"
 )
