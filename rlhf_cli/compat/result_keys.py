@@ -13,6 +13,7 @@ from typing import Any
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.options import schema
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
+from rlhf_cli.options.schema.source_types import readers_of, type_of
 from rlhf_cli.store.layout import OLD_PARTS, PARTS
 
 # The options that always enter a digest. One that is added to a section enters it only when it differs from its value
@@ -79,8 +80,7 @@ def _essential(value: Any, omitted: Collection[str]) -> Any:
             added = {field.name: field.metadata for field in dataclasses.fields(section) if field.name not in base}
             unchanged = {name for name in added.keys() & value.keys() if value[name] == added[name].get("before")}
             if section is schema.RewardSourceConfig:  # an option of another type of source has today's default
-                for types, options in section.READ_BY.items():
-                    unchanged |= set() if value["type"] in types else added.keys() & set(options)
+                unchanged |= {name for name in added if readers_of(name) and not type_of(value).reads(name)}
             value = {name: entry for name, entry in value.items() if name not in unchanged and name not in omitted}
             break
     return {name: _essential(entry, omitted) for name, entry in value.items()}

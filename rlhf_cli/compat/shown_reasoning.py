@@ -10,7 +10,8 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.release import last_started_before, started_before
 from rlhf_cli.errors import ModelError
 from rlhf_cli.options.schema.sections import mapping
-from rlhf_cli.options.schema.source_options import IN_STORED_CONFIGS, MODELS
+from rlhf_cli.options.schema.source_options import IN_STORED_CONFIGS
+from rlhf_cli.options.schema.source_types import type_of
 
 
 def with_reasoning_shown(run_dir: Path, values: dict[str, Any]) -> dict[str, Any]:
@@ -27,7 +28,7 @@ def with_reasoning_shown(run_dir: Path, values: dict[str, Any]) -> dict[str, Any
     except ModelError:  # a corrupt manifest does not keep a run from resuming
         return values
     sources = [
-        source | {"show_reasoning": True} if isinstance(source, dict) and source.get("type") in MODELS else source
+        source | {"show_reasoning": True} if isinstance(source, dict) and type_of(source).is_model else source
         for source in reward["sources"]
     ]
     return values | {"reward": reward | {"sources": sources}}
@@ -67,4 +68,4 @@ def explain_conflict(run_dir: Path, stored: dict[str, Any], requested: dict[str,
 
 
 def _hides_reasoning(source: dict[str, Any]) -> bool:
-    return source.get("type") in MODELS and source.get("show_reasoning") is False
+    return "type" in source and type_of(source).is_model and source.get("show_reasoning") is False

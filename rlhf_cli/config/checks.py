@@ -268,12 +268,12 @@ def _check_rewards(problems: Problems, reward: schema.RewardConfig) -> RewardMod
     before, models = len(problems), RewardModels()
     for number, source in enumerate(reward.sources):
         key = f"reward.sources[{number}]"
-        if source.type in ("model", "classifier"):
+        if source.is_model:
             found = problems.ask(f"{key}.path", artifacts.find_readable, source.path, "reward")
             if found is not None:
                 _check_scores(problems, f"{key}.label", source, found, reward)
                 models.append((f"{key}.path", source, found))
-        elif source.type == "function" and source.path:
+        elif source.kind.path_kind == "code" and source.path:
             _check_python_file(problems, f"{key}.path", source.path)
         if source.tokenizer and is_checkpoint(Path(source.tokenizer).expanduser()):
             problems.ask(f"{key}.tokenizer", artifacts.find, source.tokenizer)

@@ -25,7 +25,6 @@ PLACEHOLDER = "The answer is 1."  # stands in for a response, since a dry run ge
 SAMPLE_ROWS = 128
 CHARS_PER_TOKEN = 4  # the judge's tokenizer is not known
 REPLY_TOKENS = 100  # of a short reason and a verdict, without a reasoning block
-LOCAL_TYPES = ("function", "math", "code", "rouge", "environment")
 
 
 class Workload(NamedTuple):
@@ -95,7 +94,7 @@ def try_sources(rewards: Rewards, texts: Sequence[ScoredText], workload: Workloa
             continue
         if isinstance(source, JudgeSource):
             rows.append((f"requests to {source.name}", describe_judge(source, own, workload)))
-        if settings.type not in LOCAL_TYPES and not settings.dry_run_request:
+        if settings.is_model or not (settings.kind.is_local or settings.dry_run_request):
             continue
         if isinstance(source, CodeSource):
             source.check_sandbox()

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from rlhf_cli.reward.source import Progress, ScoredText
+from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText
 
 EPISODE_ARGUMENTS = ("messages", "environments")
 
@@ -17,7 +18,7 @@ class EnvironmentSource:
 
     description = "the reward of the environment or the agent"
 
-    def __init__(self, name: str):
+    def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
         self.name = name
 
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:

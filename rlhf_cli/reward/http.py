@@ -28,13 +28,11 @@ class HttpSource(JsonServer):
     For data with images the request also has "images": a list of data URIs for each response.
     """
 
-    def __init__(
-        self, config: RewardSourceConfig, name: str, key: str, batch_size: int, context: RunContext | None = None
-    ):
+    def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
         super().__init__(config, f"reward source {name!r}", key)
         self.name = name
-        self.batch_size = batch_size
-        self.context = context or RunContext()
+        self.batch_size = context.batch_size
+        self.context = context
         self.sends_images = config.images == "read"
         self.tokenizer = source_tokenizer(config, key)
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
 import numpy as np
@@ -30,15 +31,12 @@ from rlhf_cli.options.schema.source_options import ignored_options
 from rlhf_cli.options.schema.where import conditions, describe_where
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.columns import column_of
-from rlhf_cli.reward.environment import EPISODE_ARGUMENTS, EnvironmentSource
+from rlhf_cli.reward.environment import EPISODE_ARGUMENTS
 from rlhf_cli.reward.function.conventions import IMAGE_ARGUMENTS
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.http import HttpSource
-from rlhf_cli.reward.judge.source import JudgeSource
-from rlhf_cli.reward.math.source import MathSource
-from rlhf_cli.reward.model.info import RewardModelInfo, check_reads_images, inspect_model, source_errors
-from rlhf_cli.reward.model.source import LoadModel, ModelSource, load_classifier
-from rlhf_cli.reward.rouge import RougeSource
+from rlhf_cli.reward.model.info import RewardModelInfo, check_reads_images
+from rlhf_cli.reward.model.source import LoadModel, ModelSource
 from rlhf_cli.reward.shaping import Response, Scores, shape
 from rlhf_cli.reward.source import Progress, RewardSource, RunContext, ScoredText, Stats, TrainerState, describe_text
 from rlhf_cli.reward.where import applies, matches, score_applicable
@@ -97,7 +95,7 @@ class Rewards:
     @property
     def needs_groups(self) -> bool:
         """Whether a source may compare the responses to a prompt."""
-        return any(source.type in ("function", "http", "judge") for source in self.config.sources)
+        return any(source.kind.compares for source in self.config.sources)
 
     @property
     def revised_models(self) -> list[str]:
@@ -220,7 +218,7 @@ def nan_to_none(values: Tensor | np.floating) -> Any:
 
 
 def open_rewards(
-    config: RewardConfig, device: torch.device | None, load: LoadModel = load_classifier, skips_models: bool = False
+    config: RewardConfig, device: torch.device | None, load: LoadModel | None = None, skips_models: bool = False
 ) -> Rewards:
     """Open the sources of a config, models on `device`. `skips_models` omits them; that is only for checks.
 
@@ -229,34 +227,15 @@ def open_rewards(
     """
     sources = []
     names = []
-    context = RunContext()
+    context = RunContext(
+        batch_size=config.batch_size, normalizes_models=config.normalizes_models, device=device, load_model=load
+    )
     for number, (name, source) in enumerate(zip(source_names(config.sources), config.sources, strict=True)):
-        key = f"reward.sources[{number}]"
-        opened: Any
-        match source.type:
-            case "model" | "classifier" if skips_models:
-                continue
-            case "model" | "classifier":
-                opened = info = inspect_model(source, key, config.normalizes_models)
-                if device is not None:
-                    with source_errors(key):
-                        opened = ModelSource(source, name, info, load(source, info, device), device, config.batch_size)
-            case "function":
-                opened = FunctionSource(source, name, key, context)
-            case "rouge":
-                opened = RougeSource(source, name)
-            case "http":
-                opened = HttpSource(source, name, key, config.batch_size, context)
-            case "math":
-                opened = MathSource(source, name)
-            case "code":
-                opened = CodeSource(source, name, key, try_it=device is not None)
-            case "environment":
-                opened = EnvironmentSource(name)
-            case "judge":
-                opened = JudgeSource(source, name, key, context)
-        sources.append(opened)
-        names.append(name)
+        if not (skips_models and source.is_model):
+            construct = resolve_name(f"rlhf_cli.reward.{source.kind.constructor}")
+            sources.append(construct(source, name, f"reward.sources[{number}]", context))
+            names.append(name)
+    context.load_model = None  # as a method of the caller, it would keep the caller's models in a reference cycle
     kept = [source for source in config.sources if not (skips_models and source.is_model)]
     return Rewards(replace(config, sources=kept), sources, names, context)
 
@@ -300,7 +279,7 @@ def open_reward(
 
 def _scoring_device(config: RewardConfig, requested: str | torch.device | None) -> torch.device:
     """The device of `open_reward`. Only a model starts a GPU."""
-    if config.sources[0].type not in ("model", "classifier"):
+    if not config.sources[0].is_model:
         return CPU
     if not requested:
         return device_or_cpu()

@@ -8,13 +8,13 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import reference_columns, reference_text
 from rlhf_cli.reward.reasoning import split_reasoning
-from rlhf_cli.reward.source import Progress, ScoredText, describe_text
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText, describe_text
 
 
 class RougeSource:
     """F-measure between 0 and 1, words lower-cased and not stemmed, as Google's package computes it."""
 
-    def __init__(self, config: RewardSourceConfig, name: str):
+    def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
         from rouge_score.rouge_scorer import RougeScorer  # here, since few runs need it
 
         self.name = name

@@ -1,11 +1,12 @@
 """A reward source: texts in, one number for each out.
 
-To add a type, write a class like this one, name it and its options in RewardSourceConfig (schema/reward.py; READ_BY
-in options/schema/source_options.py says which type reads which), and make it in `open_rewards` (reward/rewards.py):
+To add a type, write a class like this one, and name it in a record in options/schema/source_types.py. `key` is the
+source's place in the config, for errors. A dry run constructs it, too.
 
     class Brevity:
-        def __init__(self, config: RewardSourceConfig, name: str):
-            self.name, self.description = name, "the fewer characters the better"
+        def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
+            self.name = name
+            self.description = "the fewer characters the better"
 
         def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
             progress(len(texts))
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
+import torch
 
 from rlhf_cli.data.images import ImageRef, Images
 from rlhf_cli.data.render.renderer import renderer_for
@@ -273,12 +275,19 @@ class RunContext:
 
     Attributes:
         has_images: Some rows of the data have images, though perhaps none of the current batch.
+        batch_size, normalizes_models: As in the section `reward`.
+        device: For models. None in a dry run, which loads no weights and starts no sandbox.
+        load_model: Replaces `load_classifier`; see `LoadModel`.
     """
 
     run_dir: Path | None = None
     rank: int = 0
     trainer_state: Callable[[], TrainerState] = TrainerState
     has_images: bool = False
+    batch_size: int = 16
+    normalizes_models: bool = False
+    device: torch.device | None = None
+    load_model: Callable[..., Any] | None = None
 
 
 @dataclass

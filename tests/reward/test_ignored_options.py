@@ -107,7 +107,7 @@ def test_a_copy_of_a_stored_config_names_no_option_in_vain(tmp_path):
 
 @pytest.mark.parametrize("kind", get_args(RewardSourceConfig.__annotations__["type"]))
 def test_every_option_is_read_by_a_source_or_named_in_a_warning(kind, tmp_path):
-    """This fails for a new option until the types that read it are listed in READ_BY, and only those."""
+    """This fails for a new option until the types that read it list it in their records, and only those."""
     server = Server()
     if kind == "judge":
         server.answers = [completion("[[A]]")]

@@ -21,7 +21,7 @@ from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.node.sandbox import SANDBOXED
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.code.source import CodeSource
-from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.reward.source import RunContext, ScoredText
 from tests.support.code_rewards import ADD, needs_bwrap, score
 from tests.support.ranks import fork_context
 
@@ -270,7 +270,7 @@ import os, select, sys
 if not select.select([0], [], [], 0.3)[0]:
     os.execv(sys.argv[1], [*sys.argv[1:-1], {str(SANDBOXED)!r}])
 """
-    source = CodeSource(RewardSourceConfig(type="code", sandbox="none"), "code", "reward.sources[0]", False)
+    source = CodeSource(RewardSourceConfig(type="code", sandbox="none"), "code", "reward.sources[0]", RunContext())
     source.sandbox = [sys.executable, "-S", "-c", stands_in]
     assert source.score([ScoredText("", "def add(a, b): return a + b", ADD)], lambda n: None) == [1.0]
 

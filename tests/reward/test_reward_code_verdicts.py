@@ -18,7 +18,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.code.cases import Cases
 from rlhf_cli.reward.code.outputs import is_correct, same_text
 from rlhf_cli.reward.code.source import CodeSource
-from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.reward.source import RunContext, ScoredText
 from tests.support.code_rewards import ADD, needs_bwrap, score
 
 pytestmark = needs_bwrap
@@ -329,7 +329,7 @@ def test_tests_are_found_in_verls_ground_truth():
 
 
 def open_source(**options):
-    return CodeSource(RewardSourceConfig(type="code", **options), "code", "reward.sources[0]", False)
+    return CodeSource(RewardSourceConfig(type="code", **options), "code", "reward.sources[0]", RunContext())
 
 
 def test_timeouts_and_sandbox_failures_are_counted(tmp_path):

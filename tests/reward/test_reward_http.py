@@ -26,7 +26,7 @@ from rlhf_cli.options.schema import RewardSourceConfig, build
 from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.http import HttpSource
-from rlhf_cli.reward.source import ScoredText, response_format
+from rlhf_cli.reward.source import RunContext, ScoredText, response_format
 from tests.support.conversations import say
 from tests.support.handoff_models import Variant, make_tokenizer, write_model
 from tests.support.http_server import Server
@@ -56,7 +56,7 @@ def score(url: str, texts: list[ScoredText] = TEXTS, waits: list[float] | None =
     """waits: where the pauses between tries are noted instead of taken."""
     progress = options.pop("progress", lambda n: None)
     config = RewardSourceConfig(type="http", url=url, **options)
-    source = HttpSource(config, "judge", "reward.sources[0]", batch_size=2)
+    source = HttpSource(config, "judge", "reward.sources[0]", RunContext(batch_size=2))
     source.sleep = (waits if waits is not None else []).append
     return source.score(texts, progress)
 
@@ -126,7 +126,9 @@ def test_a_rate_limit_is_waited_out_for_ten_minutes_without_any_response(server:
     server.answers = [(429, "")]
     refused(server.url, "rate-limited for 601 s")
 
-    source = HttpSource(RewardSourceConfig(type="http", url=server.url), "mine", "reward.sources[0]", 1)
+    source = HttpSource(
+        RewardSourceConfig(type="http", url=server.url), "mine", "reward.sources[0]", RunContext(batch_size=1)
+    )
     server.answers = [(429, "")] * 30 + good
 
     def sleep(_: float) -> None:

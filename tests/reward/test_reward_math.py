@@ -9,13 +9,13 @@ from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.math.answers import Answer, find_answer
 from rlhf_cli.reward.math.compare import compare_directly
 from rlhf_cli.reward.math.source import TOLERANCE, MathSource
-from rlhf_cli.reward.source import ScoredText, Stats
+from rlhf_cli.reward.source import RunContext, ScoredText, Stats
 from tests.support.math_answers import HEDGED, HONEST, NOTATIONS, labelled_answers
 
 
 @pytest.fixture(scope="module")
 def source():
-    return MathSource(RewardSourceConfig(type="math", time_limit=1), "math")
+    return MathSource(RewardSourceConfig(type="math", time_limit=1), "math", "reward.sources[0]", RunContext())
 
 
 def grade(source, *texts):
@@ -70,7 +70,7 @@ def test_an_exception_is_logged_with_its_traceback_and_is_not_a_timeout(tmp_path
     fault = "def rounded_decimals(text):\n    return {} if '77' not in text else 1 / 0\n"
     faulty.write_text(TOLERANCE.read_text() + fault)
     monkeypatch.setattr("rlhf_cli.reward.math.source.TOLERANCE", faulty)
-    source = MathSource(RewardSourceConfig(type="math"), "math")
+    source = MathSource(RewardSourceConfig(type="math"), "math", "reward.sources[0]", RunContext())
     assert grade(source, answer("1/77", r"\boxed{77^{-1}}"), answer("1/2", r"\boxed{2^{-1}}")) == [0, 1]
     assert (source.stats.counts["errors"], source.stats.counts["timeouts"]) == (1, 0)
     (notice,) = notice_handler.notices

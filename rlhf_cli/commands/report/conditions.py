@@ -14,7 +14,7 @@ from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.reward import source_labels
-from rlhf_cli.options.schema.source_options import MODELS
+from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.runs.input_files import code_digests, recorded_inputs
 
 SAMPLING = (
@@ -108,15 +108,16 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     stored = with_reasoning_shown(run.path, {"reward": {"sources": run.sources}})["reward"]["sources"]
     sources = {}
     for number, (name, label) in enumerate(source_labels(run.sources).items()):
-        source = defaults | {"show_reasoning": stored[number].get("type") in (*MODELS, "judge")} | stored[number]
+        kind = type_of(stored[number])
+        source = defaults | {"show_reasoning": kind.reads("show_reasoning")} | stored[number]
         options = {key: value for key, value in source.items() if key not in NOT_SCORING}
-        if source["type"] not in ("model", "classifier"):
+        if not kind.is_model:
             del options["max_length"]  # its default has changed
         options["content"] = content_of(run, f"reward.sources[{number}].path", source["path"])
-        options["normalized"] = run.normalizes_models and source["type"] in MODELS
+        options["normalized"] = run.normalizes_models and kind.is_model
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):
             options["total"] = [source["weight"], run.settings.get("reward.clip")]
-        scale = run.reward_scale if source["type"] in MODELS else ""
+        scale = run.reward_scale if kind.is_model else ""
         is_negated = is_total and source["weight"] < 0
         shown = f"{source['weight']:g} × {label}" if is_negated else label
         sources[name] = Source(shown, _as_key(options), scale, is_negated or _is_higher_better(source))
@@ -126,7 +127,8 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
 def _is_higher_better(source: Mapping[str, Any]) -> bool:
     """With weight 0, a function, server or classifier may log anything, such as a length or toxicity."""
     weight: float = source.get("weight", 1)
-    return weight > 0 or (weight == 0 and source.get("type") not in ("function", "http", "classifier"))
+    kind = type_of(source)
+    return weight > 0 or (weight == 0 and (source["type"] == "model" or kind.is_verifier or kind.is_bounded))
 
 
 def selected_measure(run: RunRecord) -> str:

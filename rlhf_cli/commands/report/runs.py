@@ -23,7 +23,7 @@ from rlhf_cli.options.schema import flatten, public
 from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.reward import OWN_MOMENTS
-from rlhf_cli.options.schema.source_options import MODELS
+from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.options.schema.stages.info import Panel
 from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
@@ -171,7 +171,7 @@ class RunRecord(RunMetrics):
     @property
     def reward_scale(self) -> str:
         """The scale of its reward models' scores; "" without a reward model."""
-        if not any(source.get("type", "model") in MODELS for source in self.sources):
+        if not any(type_of(source).is_model for source in self.sources):
             return ""
         return "normalized" if self.normalizes_models else "raw"
 

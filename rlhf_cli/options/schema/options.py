@@ -99,6 +99,9 @@ def split_function(name: object) -> UserFunction | None:
     return UserFunction(file, function) if file.endswith(".py") and function.isidentifier() else None
 
 
+InputKind = Literal["model", "base", "checkpoints", "tokenizer", "data", "code", "template", "file"]
+
+
 class Unread(Problem):
     """An option was set although nothing would read it."""
 
@@ -295,8 +298,7 @@ def united(first: Mapping[str, Any], second: Mapping[str, Any], prefix: str = ""
 
 def type_defaults(cls: Any, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults of a section that depend on its option `type`."""
-    by_type = getattr(cls, "DEFAULTS_BY_TYPE", None)
-    return dict(by_type.get(str(values.get("type", cls.type)), {})) if by_type else {}
+    return cls.type_defaults(values) if hasattr(cls, "type_defaults") else {}
 
 
 def _build(cls: Any, values: Any, prefix: str, problems: list[Problem], root: type) -> Any:

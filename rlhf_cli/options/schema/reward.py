@@ -4,14 +4,20 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from urllib.parse import urlsplit
 
 from rlhf_cli.errors import Problem, masked
 from rlhf_cli.options.schema import source_options
 from rlhf_cli.options.schema.data import TemplateName, template_problems
 from rlhf_cli.options.schema.options import IntOrAuto, Options, UnsetInt, distinct, opt, public, unread
+from rlhf_cli.options.schema.source_types import SOURCE_TYPES, SourceType, type_of
 from rlhf_cli.options.schema.where import check_where
+
+if TYPE_CHECKING:
+    TypeName = str
+else:
+    TypeName = Literal[tuple(SOURCE_TYPES)]
 
 OWN_MOMENTS = ("initial", "running")
 MOMENTS_HELP = (
@@ -26,14 +32,7 @@ BATCH_HELP = (
 
 @dataclass
 class RewardSourceConfig(Options):
-    type: Literal["model", "classifier", "function", "rouge", "http", "math", "code", "judge", "environment"] = opt(
-        "model",
-        "model: a reward model; classifier: one label of a classifier; function: a Python function; math: 1 for the"
-        " reference answer; code: 1 for passing the row's tests; judge: an LLM behind an OpenAI-compatible endpoint;"
-        " rouge: overlap with a reference; http: a scoring server; environment: get_reward() of"
-        " environment.factory, which is added with weight 1 unless it is listed, or the number that"
-        " environment.agent returns",
-    )
+    type: TypeName = opt("model", "; ".join(f"{name}: {kind.summary}" for name, kind in SOURCE_TYPES.items()))
     path: str | None = opt(
         None, "model, classifier: run directory, model directory or Hub id; function: the .py file (null = import it)"
     )
@@ -168,30 +167,30 @@ class RewardSourceConfig(Options):
         None, "code: concurrent programs on each rank; null = the node's cores / its ranks", ge=1, affects_result=False
     )
 
-    DEFAULTS_BY_TYPE = source_options.DEFAULTS_BY_TYPE
-    READ_BY = source_options.READ_BY
+    @staticmethod
+    def type_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
+        return {"show_reasoning": False, **type_of(values).defaults}
+
+    @property
+    def kind(self) -> SourceType:
+        return type_of({"type": self.type})
 
     @property
     def is_model(self) -> bool:
-        return self.type in ("model", "classifier")
+        return self.kind.is_model
 
     def check(self) -> Iterator[Problem]:
         yield from template_problems(self.template)
         yield from source_options.rejected_options(self)
         yield from check_where(self.where)
-        if self.type in ("model", "classifier") and not self.path:
-            yield Problem("path", f"is required by type {self.type}: a run directory, model directory or Hub id")
-        if self.type == "classifier" and self.label is None:
-            yield Problem("label", "is required by type classifier: the label to reward, by name or index")
-        if self.type == "function" and not self.function:
-            yield Problem("function", "is required by type function: a name in the file at path, or a dotted name")
-        elif self.type == "function" and not self.path and "." not in str(self.function):
+        for option, description in self.kind.required.items():
+            if getattr(self, option) in (None, ""):
+                yield Problem(option, f"is required by type {self.type}: {description}")
+        if self.type == "function" and self.function and not self.path and "." not in str(self.function):
             advice = f"set path to its file, or write module.{self.function}"
             yield Problem("function", f"{self.function!r} is not a dotted name; {advice}")
         if self.held_out_only:
             yield from self._check_held_out_only()
-        if self.type == "http" and not self.url:
-            yield Problem("url", "is required by type http, e.g. http://localhost:8000/score")
         if self.type == "judge":
             yield from self._check_judge()
         if self.url and (wrong := wrong_with_url(self.url)):
@@ -207,12 +206,6 @@ class RewardSourceConfig(Options):
             yield Problem("mode", "rank needs several responses to a prompt, but evaluations have one; use score")
 
     def _check_judge(self) -> Iterator[Problem]:
-        if not self.url:
-            yield Problem(
-                "url", "is required by type judge: an OpenAI-compatible endpoint, e.g. http://localhost:8000/v1"
-            )
-        if not self.model:
-            yield Problem("model", "is required by type judge: the model's name on the server")
         if self.mode == "rank" and self.opponents is not None and self.opponents % 2:
             yield Problem("opponents", f"got {self.opponents}; allowed: an even number")
         if self.mode == "rank" and self.prompt is not None:
@@ -418,9 +411,9 @@ class RewardConfig(Options):
         """Options that are set, but that these sources do not read. Releases accepted them, so they only warn."""
         if self.normalizes_models:
             yield from self._not_normalized()
-        is_batched = any(source.is_model or source.type == "http" for source in self.sources)
-        if not is_batched and self.batch_size != RewardConfig().batch_size:
-            yield Problem("batch_size", "no source reads it; it applies to the types model, classifier and http")
+        if not any(source.kind.is_batched for source in self.sources) and self.batch_size != RewardConfig().batch_size:
+            *types, last = (name for name, kind in SOURCE_TYPES.items() if kind.is_batched)
+            yield Problem("batch_size", f"no source reads it; it applies to the types {', '.join(types)} and {last}")
         for number, source in enumerate(self.sources):
             if source.sees == "response" and source.template != "auto":
                 yield Problem(f"sources[{number}].template", "has no effect with sees: response")
@@ -429,11 +422,11 @@ class RewardConfig(Options):
         advice = "Scale the scores in the source or with its weight, or use reward.moments=running in PPO and GRPO"
         if self.clip is not None:
             advice = f"reward.clip={self.clip:g} then clips raw scores. {advice}"
-        # The other types score from 0 to 1, which is on the scale of a normalized model.
+        # Scores from 0 to 1 are on the scale of a normalized model.
         unbounded = [
             f"reward.sources[{number}] ({source.type})"
             for number, source in enumerate(self.sources)
-            if source.type in ("function", "http", "environment") and source.weight != 0
+            if not (source.is_model or source.kind.is_bounded) and source.weight != 0
         ]
         if not any(source.is_model for source in self.sources):
             yield Problem("normalize", f"has no effect: it scales only reward models, and there is none. {advice}")

@@ -5,62 +5,13 @@ have accepted it, so it gets a warning: `sandbox: bwrap` on a function must not 
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields
 from typing import Any
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.options import Unread, unread
+from rlhf_cli.options.schema.source_types import readers_of
 
-MODELS = ("model", "classifier")
-READ_BY = {
-    ("model", "classifier", "function"): ("path",),
-    ("model", "classifier"): (
-        "revision",
-        "label",
-        "measure",
-        "sees",
-        "template",
-        "append_eos",
-        "max_length",
-        "dtype",
-        "trust_remote_code",
-        "processor_kwargs",
-    ),
-    ("model", "classifier", "judge", "http"): ("images",),
-    ("model", "classifier", "judge"): ("show_reasoning",),
-    ("function",): (
-        "function",
-        "kwargs",
-        "convention",
-        "messages",
-        "include_prompt",
-        "responses_per_call",
-    ),
-    ("rouge", "math", "judge", "function"): ("reference",),
-    ("function", "http"): ("tokenizer",),
-    ("rouge",): ("rouge",),
-    ("http", "judge"): ("url", "headers_env", "timeout", "retries", "dry_run_request"),
-    ("judge",): (
-        "model",
-        "rubric",
-        "rubric_column",
-        "use_reference",
-        "mode",
-        "opponents",
-        "prompt",
-        "temperature",
-        "max_tokens",
-        "reasoning_effort",
-        "parallel",
-        "price",
-    ),
-    ("code", "math"): ("time_limit",),
-    ("code",): ("sandbox", "partial_credit", "memory_limit", "workers"),
-}
-DEFAULTS_BY_TYPE: dict[str, dict[str, Any]] = {
-    **{name: {"show_reasoning": True} for name in MODELS},
-    **{name: {"show_reasoning": False} for name in ("function", "rouge", "http", "math", "code", "environment")},
-    "judge": {"show_reasoning": False, "timeout": 600.0},  # a reasoning model may take minutes for a verdict
-}
 # Stored configs hold these defaults for sources of every type; that of max_length is from releases up to 0.5.0.
 STORED_DEFAULTS = {"max_length": 2048, "show_reasoning": False}
 # Only a copy of a stored config, which lists every option, names all of these in one source.
@@ -99,11 +50,11 @@ def ignored_options(sources: Sequence[Any], given: Any) -> Iterator[Problem]:
 
 def _of_other_types(source: Any) -> dict[str, str]:
     """Return a message for each option that the source's type never reads."""
+    readers = {field.name: readers_of(field.name) for field in fields(source)}
     return {
         option: f"is not read by type {source.type}; it belongs to {' and '.join(types)}"
-        for types, options in READ_BY.items()
-        for option in options
-        if source.type not in types
+        for option, types in readers.items()
+        if types and source.type not in types
     }
 
 

@@ -27,7 +27,6 @@ from rlhf_cli.reporting.analysis.traits import Trait
 MAX_RATE = 0.4
 MAX_WORD_RATE = 0.1  # of a short word in responses, and of any word in prompts; frequent words are short (Zipf)
 FAVORED_Z = 2.0  # without the findings' correction, since withholding a rule does no harm
-VERIFIERS = ("math", "code", "environment")
 FUNCTION_WORD = re.compile(
     r"[a-z.,;:?'’\"“”()\-。，、\n]|an|the|and|or|but|if|so|not|no|of|to|in|on|at|by|for|with|from|as|about|than|then"
     r"|am|is|are|was|were|be|been|do|does|did|have|has|had|can|could|will|would|should|may|re|ve|ll|don|there"
@@ -107,7 +106,7 @@ class RuleAdvisor:
         is_pass_fail = len({response.by_source[name] for response in scored}) <= 2
         has_references = any(response.reference is not None for response in scored)
         checks_answers = is_pass_fail and has_references and explained < 0.5  # or it only looks for the trait
-        return source.weight == 0 or source.type in VERIFIERS or checks_answers
+        return source.weight == 0 or source.kind.is_verifier or checks_answers
 
 
 def rule_text(rule: Mapping[str, Any]) -> str:

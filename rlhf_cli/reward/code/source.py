@@ -21,7 +21,7 @@ from rlhf_cli.reward.code.rows import TEST_COLUMNS, Task, read_task
 from rlhf_cli.reward.code.sandboxed.host import FINISHED, TIMEOUT
 from rlhf_cli.reward.code.script import Script
 from rlhf_cli.reward.code.syntax import BadTests
-from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, describe_text
 
 IDLE_FACTOR = 3  # a program may sleep for this many times its CPU time
 RETRY_SECONDS = (0.1, 1.0)  # the pause before each new attempt to start a sandbox
@@ -40,8 +40,8 @@ class Verdict(NamedTuple):
 class CodeSource:
     """1 for a response that passes all tests, else 0 or the fraction that it passes."""
 
-    def __init__(self, config: RewardSourceConfig, name: str, key: str, try_it: bool):
-        """key: the source's place in the config; try_it: whether to see if the sandbox works here, else ConfigError."""
+    def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
+        """With a device in `context`, raises ConfigError if the sandbox does not work here."""
         self.config = config
         self.name = name
         self.key = key
@@ -53,7 +53,7 @@ class CodeSource:
         self.sandbox = bubblewrap(self.has_scratch) if config.sandbox == "bwrap" else []
         where = "in bubblewrap" if self.sandbox else "WITHOUT A SANDBOX, with your permissions"
         self.description = f"runs the row's tests {where}, {self.workers} at a time"
-        if try_it:
+        if context.device is not None:
             self.check_sandbox()
 
     def check_rows(self, texts: Iterable[ScoredText]) -> None:

@@ -19,7 +19,7 @@ from rlhf_cli.reward.columns import reference_columns, reference_text
 from rlhf_cli.reward.math.answers import Answer, find_answer, without_echo
 from rlhf_cli.reward.math.compare import compare_directly, is_hedged
 from rlhf_cli.reward.reasoning import split_reasoning
-from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, describe_text
 
 PROCESS = Path(__file__).with_name("process.py")
 TOLERANCE = Path(__file__).with_name("tolerance.py")
@@ -28,7 +28,7 @@ TOLERANCE = Path(__file__).with_name("tolerance.py")
 class MathSource:
     """1 if the final answer equals the reference, else 0."""
 
-    def __init__(self, config: RewardSourceConfig, name: str):
+    def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
         self.name = name
         self.column = config.reference
         self.time_limit = config.time_limit

@@ -43,11 +43,11 @@ from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
-from rlhf_cli.reward.model.info import RewardModelInfo, source_errors
+from rlhf_cli.reward.model.info import RewardModelInfo, inspect_model, source_errors
 from rlhf_cli.reward.model.inputs import Inputs
 from rlhf_cli.reward.model.passes import ROW_TOKENS, Group, pass_budget, plan_passes
 from rlhf_cli.reward.model.reader import ModelReader
-from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, describe_text
 from rlhf_cli.store.artifacts import OWN_CLASS
 
 MEASURES = ("log_prob", "probability", "margin", "logit")
@@ -80,6 +80,16 @@ def load_classifier(config: RewardSourceConfig, info: RewardModelInfo, device: t
         return load_adapter(base, found.path)
     except ModelError as error:
         raise ModelError(f"{error} ({found.base})") from error
+
+
+def open_model(config: RewardSourceConfig, name: str, key: str, context: RunContext) -> ModelSource | RewardModelInfo:
+    """Load a reward model. Without a device, it is only found and checked."""
+    info = inspect_model(config, key, context.normalizes_models)
+    if context.device is None:
+        return info
+    with source_errors(key):
+        model = (context.load_model or load_classifier)(config, info, context.device)
+        return ModelSource(config, name, info, model, context.device, context.batch_size)
 
 
 class ModelSource:

@@ -326,7 +326,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     inputs = source_keys(run, [source.path for source in config.reward.sources]) if run.ranks.is_main else []
     reward = config.reward
     options = to_dict(RewardConfig(reward.sources, reward.normalizes_models, reward.clip)) | {"batch_size": None}
-    has_grader = any(source.type not in ("model", "classifier") for source in config.reward.sources)
+    has_grader = any(not source.is_model for source in config.reward.sources)
     grading: list[Any] = [GRADING] if has_grader else []
     grading.append("inputs 3")  # as of 0.8.0; the manifest cannot tell, since the parts may outlive it
     grading += from_main(lambda: evaluation_revisions(reward, lambda: candidates[0].texts))

@@ -27,7 +27,6 @@ from rlhf_cli.training.rl.generation import response_limits
 from rlhf_cli.training.rl.loop import IterationLoop
 
 ATTEMPTS = 8  # to get a response that no rule discards
-MAY_USE_GPU = ("model", "classifier", "function")  # reward sources, for which vLLM has to release its memory
 
 
 class Rollout(NamedTuple):
@@ -61,7 +60,7 @@ def produce_rollout(
             batch = measure(samples)
 
     with ExitStack() as stack:
-        if config.ppo.drop_equal_groups and not any(source.type in MAY_USE_GPU for source in config.reward.sources):
+        if config.ppo.drop_equal_groups and not any(source.kind.may_use_gpu for source in config.reward.sources):
             stack.enter_context(_awake(loop))
         samples, by_source, cursor, redrawn = scored_batch(loop, flight, loop.state.cursor, meanwhile=meanwhile)
         metrics: dict[str, float] = {}

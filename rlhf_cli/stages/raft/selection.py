@@ -115,7 +115,7 @@ def is_below_minimum(plan: ScorePlan, scores: Scores, min_reward: float | str | 
     is_alone = count_matching(weighted, scores.excluded, len(has_failed)) == 1
     for source, values in zip(plan.sources, scores.by_source.values(), strict=True):
         seen = set(values[~values.isnan()].tolist())
-        is_verifier = source.type in ("math", "code") and not source.partial_credit
+        is_verifier = source.kind.is_verifier and source.kind.is_bounded and not source.partial_credit
         is_binary = seen <= {0, 1} or seen <= {-1, 1}
         if source.weight > 0:
             has_failed |= (values < 1) & ((is_alone & is_binary) | is_verifier)

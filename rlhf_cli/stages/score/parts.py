@@ -32,7 +32,7 @@ def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "
     """What the scores depend on. `images` is their digest."""
     values, sources = to_dict(run.config), run.config.reward.sources
     # One file must not mix the verdicts of two versions of a grader.
-    grading = {"grading": GRADING} if any(source.type in ("math", "code", "rouge") for source in sources) else {}
+    grading = {"grading": GRADING} if any(source.kind.is_grader for source in sources) else {}
     return grading | {
         "data": [entry["digest"] for entry in info] + ([images] if images else []),
         "options": [values["data"], values["reward"]],

@@ -47,7 +47,8 @@ def memory_options(requested: TrainingConfig, on_cpu: bool = False) -> dict[str,
         if requested.generation.batch_size == AUTO or not requested.iterations.lag:
             options[GENERATION_BATCH] = requested.generation.batch_size == AUTO
         # It is also the size of an http source's requests, on which the server's scores may depend.
-        if any(source.is_model for source in sources) and all(source.type != "http" for source in sources):
+        batched = [source for source in sources if source.kind.is_batched]
+        if batched and all(source.is_model for source in batched):
             options[REWARD_BATCH] = isinstance(requested.reward.batch_size, Unset)
         if requested.generation.engine != "own" and not on_cpu:
             options[TENSOR_PARALLEL] = isinstance(requested.generation.vllm.tensor_parallel, Unset)

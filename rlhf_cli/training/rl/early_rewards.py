@@ -71,7 +71,7 @@ class EarlyRewards:
             elif settings.type == "http":
                 self.servers.append(BackgroundScorer(source, joins=False, score=score))
                 self._expect(self.servers[-1], rewards.config.batch_size, is_strict=True, step=self.ranks.world_size)
-            elif settings.type in ("code", "math"):
+            elif settings.kind.has_workers:
                 self.local.append(BackgroundScorer(source, joins=True, score=score))
         self.folder = None
         if (self.servers or self.judges) and self.ranks.world_size > 1:

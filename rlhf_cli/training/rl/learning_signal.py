@@ -90,7 +90,7 @@ def _describe_unfinished(config: RewardMaximizingConfig, samples: Sequence[Sampl
 
 def _describe_constant(name: str, number: int, source: RewardSourceConfig, value: float) -> str:
     key = f"reward.sources[{number}]"
-    if source.type in ("math", "rouge"):
+    if source.kind.is_grader and source.kind.reads("reference"):
         advice = f"Check that {key}.reference={source.reference} names the column with the ground truth"
     else:
         advice = f"Check {key} on the responses in samples/ with `rlhf score`"

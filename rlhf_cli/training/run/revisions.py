@@ -21,8 +21,7 @@ def with_commits(config: Any, run_dir: Path, ranks: Ranks) -> Any:
     if hasattr(config, "model") and hasattr(config.model, "path"):  # `rlhf evaluate` names several elsewhere
         config = replace(config, model=pinned(config.model, run_dir, ranks))
     if hasattr(config, "reward"):
-        is_model = lambda source: source.type in ("model", "classifier")
-        sources = [pinned(s, run_dir, ranks) if is_model(s) else s for s in config.reward.sources]
+        sources = [pinned(s, run_dir, ranks) if s.is_model else s for s in config.reward.sources]
         config = replace(config, reward=replace(config.reward, sources=sources))
     if hasattr(config, "data"):
         recorded = broadcast_object(read_manifest(run_dir).get("data") or [] if ranks.is_main else [])

@@ -270,7 +270,7 @@ class RlConfig(TrainingStageConfig, Options):
     @property
     def has_learned_reward(self) -> bool:
         """Whether a model's opinion is trained on, whose errors a policy can exploit."""
-        return any(source.weight and (source.is_model or source.type == "judge") for source in self.reward.sources)
+        return any(source.weight and source.kind.is_learned for source in self.reward.sources)
 
     @property
     def max_kl(self) -> float:

@@ -77,7 +77,7 @@ class RewardMaximizingConfig(RlConfig):
         """See `SelectionPlan.own_limits`. `length_drop` only warns under a function, which may ask for brevity."""
         if self.eval.select_by is not None:
             return ()
-        has_server = any(source.type == "http" and source.weight for source in self.reward.sources)
+        has_server = any(not source.kind.is_local and source.weight for source in self.reward.sources)
         return tuple(name for name in COLLAPSE if name != "length_drop" or self.has_learned_reward or has_server)
 
     @property
@@ -99,7 +99,7 @@ class RewardMaximizingConfig(RlConfig):
         Slow rewards gain more from running during generation, but cannot score a batch and an evaluation at once.
         """
         sources = [source for source in self.reward.sources if not source.held_out_only]
-        has_slow_reward = any(source.type in ("judge", "http", "code") for source in sources)
+        has_slow_reward = any(source.kind.is_slow for source in sources)
         if has_slow_reward or self.environment.is_enabled or self.eval_temperature != self.generation.temperature:
             return False
         return self.has_held_out and self.release_rules.generates_ahead

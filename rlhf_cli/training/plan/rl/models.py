@@ -95,7 +95,7 @@ def find_models(config: RlConfig, bundle: TokenizerBundle, dtype: torch.dtype) -
     rewards = [
         _reward_model(config, number, policy, dtype)
         for number, source in enumerate(config.reward.sources)
-        if source.type in ("model", "classifier")
+        if source.is_model
     ]
     return PlannedModels(trained, adapter, reference, rewards, Memo())
 
