@@ -18,7 +18,13 @@ from rlhf_cli.data.parse.messages import (
     template_inputs,
 )
 from rlhf_cli.data.parse.nested_text import messages_in, unreadable_list
-from rlhf_cli.data.parse.transcripts import as_prompt, parse_transcript, response_message, with_written_marks
+from rlhf_cli.data.parse.transcripts import (
+    as_prompt,
+    has_lmflow_marks,
+    parse_transcript,
+    response_message,
+    with_written_marks,
+)
 from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, TRANSCRIPT, Answer, Message, RowError
 
 # Our name: what files call it, first match wins.
@@ -79,7 +85,10 @@ def as_text(value: Any) -> str | None:
 
 
 def is_hh(text: Any) -> bool:
-    return isinstance(text, str) and text.lstrip("\n").startswith("Human:") and "\n\nAssistant:" in text
+    """Whether a value is a transcript, with either kind of marks."""
+    if not isinstance(text, str):
+        return False
+    return has_lmflow_marks(text) or (text.lstrip("\n").startswith("Human:") and "\n\nAssistant:" in text)
 
 
 def are_ranked(value: list[Any]) -> bool:
@@ -175,7 +184,7 @@ class Fields(rows.Row):
     def prompt(self, may_be_empty: bool = False) -> tuple[Message, ...]:
         """The prompt as messages: the system text, the history, and the question with its `input_column`.
 
-        A text may be a conversation in Anthropic's layout.
+        A text may be a transcript.
         """
         if isinstance(self.value("prompt"), list | dict):
             messages = self.messages("prompt")
@@ -240,11 +249,11 @@ class Fields(rows.Row):
         return system + messages
 
     def hh_messages(self, name: str) -> tuple[Message, ...]:
-        """A conversation in Anthropic's layout."""
+        """A transcript."""
         text = self.text(name)
         messages = parse_transcript(text)
         if not messages:
-            expected = f"it must start with '\\n\\nHuman:' or '\\n\\nAssistant:', got {text[:60]!r}"
+            expected = f"it must start with '\\n\\nHuman:', '\\n\\nAssistant:' or '###Human:', got {text[:60]!r}"
             raise RowError(self.source, f"field {name!r} is not an HH conversation", expected)
         return messages
 

@@ -10,6 +10,7 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.parse.fields import ALIASES, THINKING, Fields, are_ranked, find_column, input_column, is_hh
 from rlhf_cli.data.parse.messages import is_conversation, is_message, parse_flag, template_inputs
 from rlhf_cli.data.parse.row_format import render_row
+from rlhf_cli.data.parse.transcripts import has_lmflow_marks
 from rlhf_cli.data.parse.unused_columns import may_hold_prompt, name_kind
 from rlhf_cli.data.rows import DOCUMENTS, TEMPLATE_ARGUMENTS, TOOLS, Answer, Message, RowError
 from rlhf_cli.errors import DataError
@@ -348,9 +349,12 @@ def other_columns(row: rows.Row, format: str, parsed: rows.ParsedRow) -> list[st
 
 
 def _hh_or(format: str, values: Mapping[str, Any]) -> str:
-    """Whole texts in Anthropic's layout are dialogues."""
-    telling = {"paired": ("chosen", "rejected"), "text_only": ("text",)}.get(format)
-    return "hh" if telling and all(is_hh(values[find_column(values, name) or ""]) for name in telling) else format
+    """Whole transcripts are dialogues, but LMFlow trains on every token of a single text with its marks."""
+    telling = {"paired": ("chosen", "rejected"), "text_only": ("text",)}.get(format, ())
+    texts = [values[find_column(values, name) or ""] for name in telling]
+    if not (texts and all(map(is_hh, texts))):
+        return format
+    return format if format == "text_only" and has_lmflow_marks(texts[0]) else "hh"
 
 
 def _paired(fields: Fields) -> rows.ParsedRow:

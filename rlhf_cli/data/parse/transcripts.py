@@ -1,4 +1,5 @@
-r"""Read Anthropic's layout, "\n\nHuman: ...\n\nAssistant: ..." (arXiv 2204.05862), as messages.
+r"""Read transcripts as messages: Anthropic's "\n\nHuman: ...\n\nAssistant: ..." (arXiv 2204.05862), and LMFlow's
+"###Human: ...###Assistant: ...".
 
 A chat template gets their content without the whitespace around it. A model without a template gets the text as
 written, so each message keeps the rest in `written`. The assistant's mark ends the message before it, since it is part
@@ -12,11 +13,16 @@ import re
 from rlhf_cli.data.rows import Message
 
 TURN = re.compile(r"((?:\A\n*|\n\n)(?:Human|Assistant):)")
+LMFLOW_TURN = re.compile(r"(###(?:Human|Assistant):)")
+
+
+def has_lmflow_marks(text: str) -> bool:
+    return text.lstrip().startswith("###Human:") and "###Assistant:" in text
 
 
 def parse_transcript(text: str) -> tuple[Message, ...]:
     """Return no messages if the text does not start with a mark. Real data has empty turns and repeated roles."""
-    start, *pieces = TURN.split(text)
+    start, *pieces = (LMFLOW_TURN if has_lmflow_marks(text) else TURN).split(text)
     if start.strip():
         return ()
     marks = pieces[::2]

@@ -30,14 +30,14 @@ INFO = "info.json"
 # Columns of end positions, which begin with a 0, and the column that they index.
 ENDS_IN = {"offsets": "input_ids", "groups": "ranks", "image_offsets": "image_digests"}
 # The parser version, part of every entry's name. Raise it when the same files and settings give other tokens.
-READING = 7
-COMPARABLE_READINGS = ("3", "4", "5", "6")  # of releases 0.3.0 to 0.8.0, whose digests are computed as today
+READING = 8
+COMPARABLE_READINGS = ("3", "4", "5", "6", "7")  # of releases 0.3.0 to 0.9.0, whose digests are computed as today
 # Options that are not in an entry's digest by name. Files, images, template and filters enter it by content, and the
 # others do not change the tokens. Every other option of `data` is in it.
 BESIDE_TOKENS = {
     *("path", "eval_path", "split", "eval_split", "revision", "filters", "weights", "packing", "cache_dir"),
-    *("template", "chat_template_kwargs", "add_special_tokens", "max_row_mb", "num_held_out", "cell_types"),
-    *("images", "image_dir", "image_urls", "max_image_megapixels"),
+    *("template", "system_prompt", "chat_template_kwargs", "add_special_tokens", "max_row_mb", "num_held_out"),
+    *("cell_types", "images", "image_dir", "image_urls", "max_image_megapixels"),
 }
 
 Columns = dict[str, np.ndarray]
