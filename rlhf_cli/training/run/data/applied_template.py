@@ -29,8 +29,8 @@ def format_of(data: PreparedComparisons, template: Template, tokenizer: Any) -> 
 
 
 def applied_template(config: SupervisedConfig, format: Format, template: Template, tokenizer: Any) -> Template:
-    """Return `none` for a head that has read only plain text, unless the user has chosen a template."""
-    if format == "conversations" or config.data.template != "auto" or template.name == "none":
+    """Return `none` for a head that has read only plain text."""
+    if format == "conversations" or template.name == "none":
         return template
     model = config.model
     has_head = model.init != "scratch" and continues_head(str(model.path), model.revision, model.trust_remote_code)
