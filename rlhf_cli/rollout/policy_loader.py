@@ -41,7 +41,7 @@ class PolicyLoader:
         has_images: bool = False,
     ):
         self.settings = with_resolved_dtype(settings, ranks.device)
-        self.template_name = template
+        self.template_choice = template
         self.ranks = ranks
         self._vllm_size = generation.vllm.tensor_parallel if generation.engine == "vllm" else 1
         self.processor = open_processor(settings) if has_images else None
@@ -61,7 +61,7 @@ class PolicyLoader:
 
     @cached_property
     def _tokenizer_and_template(self) -> tuple[Any, Any]:
-        return open_tokenizer(self.settings, self.template_name, self.processor is not None)
+        return open_tokenizer(self.settings, self.template_choice, self.processor is not None)
 
     @property
     def tokenizer(self) -> Any:
@@ -104,6 +104,6 @@ class PolicyLoader:
             torch.cuda.empty_cache()
 
     def _load(self, device: torch.device) -> nn.Module:
-        model = open_policy(self.settings, self.template_name, device, self.processor is not None).model
+        model = open_policy(self.settings, self.template_choice, device, self.processor is not None).model
         enable_images(model, self.processor, is_sampled=True)
         return model

@@ -62,7 +62,7 @@ def generate(config: GenerateConfig, run: Run[GenerateConfig]) -> dict[str, floa
     show_prompt(run.display, questions, is_detail=True)
     processors = [open_processor(config.model)] if questions.has_images else []
     sampling = replace(config.generation, engine=agree_on_engine(config, ranks, run.say, processors=processors))
-    policy = PolicyLoader(config.model, config.data.template, sampling, ranks, questions.has_images)
+    policy = PolicyLoader(config.model, config.data, sampling, ranks, questions.has_images)
     sampling = measure_responses(run, policy, questions, sampling)
     folder = broadcast_object(responses_folder(run, config.model, questions) if ranks.is_main else Path())
     run.watch.loop_started()

@@ -31,6 +31,7 @@ CHATML = (
 # name: (a conversation with the trained text in brackets, the text around a response)
 GOLDEN = {
     "hh": ("Be kind.###Human: Hi###Assistant:[ Hello]###Human: Bye###Assistant:[ Ciao]", (" ", "")),
+    "transcript": ("Be kind.\n\nHuman: Hi\n\nAssistant:[ Hello]\n\nHuman: Bye\n\nAssistant:[ Ciao]", (" ", "")),
     "chatml": (CHATML, ("", "<|im_end|>")),
     "chatml_tools": (CHATML, ("", "<|im_end|>")),
     "alpaca": (f"Be kind.\n\n{ALPACA}", ("", "")),

@@ -1,5 +1,7 @@
 """Without a chat template, a transcript stays as written."""
 
+import json
+
 import pytest
 
 from rlhf_cli.data.parse.formats import detect_format, parse_row, to_training
@@ -63,6 +65,24 @@ def test_a_policy_gets_the_prompt_as_written(tmp_path, layout):
 def test_a_prompt_keeps_its_own_ending(tmp_path):
     prompts = [PROMPTS[0] + " ", PROMPTS[0] + " It is"]
     assert prompt_texts(tmp_path, [{"prompt": prompt} for prompt in prompts]) == prompts
+
+
+@pytest.mark.parametrize("layout", ["whole pair", "pair", "response", "ranking"])
+@pytest.mark.parametrize("purpose", ["sft", "dpo", "reward"])
+@pytest.mark.parametrize(("name", "mark"), [("transcript", "\n\n"), ("hh", "###")])
+def test_the_template_with_its_marks_gives_a_transcript_the_same_tokens(name, mark, layout, purpose):
+    prompt = f"{mark}Human: a{mark}Assistant: b{mark}Human: c{mark}Assistant:"
+    row = json.loads(json.dumps(LAYOUTS[layout](prompt)).replace("  A side.\\n", " A side."))
+    ids, trained = tokens(row, purpose, TEMPLATES[name])
+    assert ids.tolist() == tokens(row, purpose).input_ids.tolist()
+    assert TOKENIZER.decode(ids) == prompt + " A side.<|end|>"
+    assert TOKENIZER.decode(ids[trained]) == " A side.<|end|>"
+
+
+def test_a_text_with_the_marks_of_lmflow_is_trained_whole():
+    text = "###Human: a###Assistant: b"
+    ids, trained = tokens({"text": text}, template=TEMPLATES["chatml"])
+    assert TOKENIZER.decode(ids[trained]) == text + "<|end|>"
 
 
 def test_a_chat_template_gets_only_the_content():

@@ -5,6 +5,10 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 KEEPS_TRANSCRIPTS = "keeps_transcripts"  # among the template options in a manifest
+# Kinds of conversations: one prompt with its response, more turns than that, and turns that have their own marks.
+PROMPTS = "prompts"
+TURNS = "turns"
+TRANSCRIPTS = "transcripts"
 # The first line of a saved template whose BOS token training added, by the text after that token. Many SentencePiece
 # tokenizers put a space before a text, but not after a special token. Jinja trims the line break.
 BOS_STATEMENTS = {
@@ -18,13 +22,17 @@ class Template(NamedTuple):
 
     Attributes:
         name: A built-in name, "tokenizer" or "file".
-        jinja: The source, without any of `BOS_STATEMENTS`, so that it is the same in every stage.
+        jinja: The source, without the statements for BOS and the system prompt, so that it is the same in every stage.
         stop: Strings other than EOS that end a response.
         arguments: Variables for the template, such as `enable_thinking`.
         add_special_tokens: Add the BOS and EOS tokens that the template does not render itself.
         tool_use_jinja: The tokenizer's separate template for conversations with tools, if it has one.
         drops_marks: `none` joins the turns of a transcript without their marks, for a model that was trained so.
         bos_text: The text of the BOS statement that the source had, if any.
+        system_prompt: For conversations that do not start with a system message.
+        row_system: The digest of the system message that every conversation had in the model's training, unless that
+            was the default one.
+        has_read: For `none`, the kinds of conversations that the model was trained on without a template.
     """
 
     name: str
@@ -35,6 +43,9 @@ class Template(NamedTuple):
     tool_use_jinja: str | None = None
     drops_marks: bool = False
     bos_text: str = ""
+    system_prompt: str = ""
+    row_system: str = ""
+    has_read: tuple[str, ...] = ()
 
     def __hash__(self) -> int:
         return hash((self.name, self.jinja))
@@ -46,7 +57,7 @@ class Template(NamedTuple):
     @property
     def is_plain_text(self) -> bool:
         """Whether it is a built-in template without special tokens."""
-        return self.jinja in (NONE, HH, ALPACA)
+        return self.jinja in (NONE, HH, TRANSCRIPT, ALPACA)
 
     @property
     def keeps_transcripts(self) -> bool:
@@ -61,7 +72,7 @@ class Template(NamedTuple):
     def identity(self) -> tuple[Any, ...]:
         """Its part of the digest of tokenized data. `drops_marks` is a variant of the parser, and not in it."""
         parts = (self.name, self.jinja, self.stop, self.arguments, self.add_special_tokens, self.tool_use_jinja)
-        return (*parts, self.bos_text) if self.bos_text else parts  # the digests of stored runs lack it
+        return (*parts, *filter(None, (self.bos_text, self.system_prompt)))  # the digests of stored runs lack them
 
     @property
     def manifest_entries(self) -> dict[str, Any]:
@@ -69,6 +80,10 @@ class Template(NamedTuple):
         options = {"chat_template_kwargs": self.arguments or {}, "add_special_tokens": self.add_special_tokens}
         if self.keeps_transcripts:
             options[KEEPS_TRANSCRIPTS] = True
+        if self.jinja == NONE:
+            options["has_read"] = list(self.has_read)
+        if self.row_system:
+            options["row_system"] = self.row_system
         return {"template": self.name, "template_options": options}
 
 
@@ -88,6 +103,16 @@ HH = """\
 {% else %}{{ message['content'] }}{% endif %}\
 {% endfor %}\
 {% if add_generation_prompt %}{{ '###Assistant:' }}{% endif %}"""
+
+# Anthropic's layout of HH dialogues (arXiv 2204.05862).
+TRANSCRIPT = """\
+{% for message in messages %}\
+{% if message['role'] == 'user' %}{{ '\\n\\nHuman: ' + message['content'] }}\
+{% elif message['role'] == 'assistant' %}\
+{{ '\\n\\nAssistant:' + (' ' if message['content'] else '') + message['content'] }}\
+{% else %}{{ ('' if loop.first else '\\n\\n') + message['content'] }}{% endif %}\
+{% endfor %}\
+{% if add_generation_prompt %}{{ '\\n\\nAssistant:' }}{% endif %}"""
 
 CHATML = """\
 {% for message in messages %}\
@@ -134,6 +159,7 @@ CHATML_TOOLS = """\
 
 TEMPLATES = {
     "hh": Template("hh", HH, ("###Human",)),
+    "transcript": Template("transcript", TRANSCRIPT, ("\n\nHuman:",)),
     "chatml": Template("chatml", CHATML, ("<|im_end|>",)),
     "chatml_tools": Template("chatml_tools", CHATML_TOOLS, ("<|im_end|>",)),
     "alpaca": Template("alpaca", ALPACA, ("### Instruction",)),

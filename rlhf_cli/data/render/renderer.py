@@ -171,9 +171,16 @@ class Renderer:
             notes.append("the chat template ignores the column 'tools' (data.template=chatml_tools renders it)")
         return notes
 
+    @cached_property
+    def system_message(self) -> dict[str, Any]:
+        """The default system prompt in the form that this template takes. Probes do not get it."""
+        return self._chat([Message("system", self.template.system_prompt)])[0]
+
     def _apply(self, chat: Chat, tools: Tools, **options: bool) -> str:
         tools = tools or self._tools
         jinja = self.template.jinja
+        if self.template.system_prompt and not (chat and chat[0]["role"] in ("system", "developer")):
+            chat = [self.system_message, *chat]
         if tools:
             jinja = self.template.tool_use_jinja or jinja
             if any("function" not in tool for tool in tools) and not self._renders_bare_tools:

@@ -7,6 +7,7 @@ from typing import Any
 from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS, Template, without_bos
 from rlhf_cli.data.render.renderer import ANSWER, ASKED, renderer_for
 from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken, tokenize_scored
+from rlhf_cli.data.render.system_prompt import system_statement, without_system_prompt
 from rlhf_cli.data.render.templates import DIALOGUE, UNUSED
 from rlhf_cli.data.render.tokenize import make_encoder, tokenize_rows
 from rlhf_cli.data.rows import DialogueRow, Message, RowError
@@ -16,7 +17,7 @@ USED_IN_TRAINING = ("default", "tool_use", DIALOGUE)  # among the named template
 
 def saved_template(template: Template, tokenizer: Any, token: ScoreToken | None = None) -> str | dict[str, str] | None:
     """Return the saved tokenizer's `chat_template`. `token` is the scored token of a reward model."""
-    if template.name == "none" and not tokenizer.chat_template:
+    if template.name == "none" and not (tokenizer.chat_template or template.system_prompt):
         return None
     is_own = template.name == "tokenizer"
     saved: str | dict[str, str] = tokenizer.chat_template if is_own else template.jinja
@@ -24,13 +25,18 @@ def saved_template(template: Template, tokenizer: Any, token: ScoreToken | None 
         saved = token.saved_templates(template, tokenizer.special_tokens_map) or saved
     is_left_to_processor = is_own and "image" in template.jinja and not template.bos_text  # as in LLaVA
     bos = "" if is_left_to_processor else bos_statement(template, tokenizer, token)
+    statements = bos + system_statement(template, tokenizer.special_tokens_map)
+
+    def as_saved(jinja: str) -> str:
+        return statements + without_bos(without_system_prompt(jinja))
+
     if isinstance(saved, str):
-        return bos + without_bos(saved)
-    if template.name == "none" and token == OWN_TOKEN:
+        return as_saved(saved)
+    if template.name == "none" and token == OWN_TOKEN and tokenizer.chat_template:
         own = tokenizer.chat_template
         earlier = own if isinstance(own, str) else own.get(UNUSED) or own.get(DIALOGUE) or own.get("default")
         saved = saved | {UNUSED: earlier} if earlier else saved
-    return {name: bos + without_bos(jinja) if name in USED_IN_TRAINING else jinja for name, jinja in saved.items()}
+    return {name: as_saved(jinja) if name in USED_IN_TRAINING else jinja for name, jinja in saved.items()}
 
 
 def bos_statement(template: Template, tokenizer: Any, token: ScoreToken | None = None) -> str:

@@ -8,8 +8,30 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from rlhf_cli.data.parse.messages import RESERVED_ARGUMENTS
-from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS, KEEPS_TRANSCRIPTS, TEMPLATES, Template, without_bos
-from rlhf_cli.data.render.renderer import ANSWER, ASKED, CALL, CALLING, MARK, RESULT, TOOL, Renderer, renderer_for
+from rlhf_cli.data.render.builtin_templates import (
+    BOS_STATEMENTS,
+    KEEPS_TRANSCRIPTS,
+    NONE,
+    PROMPTS,
+    TEMPLATES,
+    TRANSCRIPTS,
+    TURNS,
+    Template,
+    without_bos,
+)
+from rlhf_cli.data.render.renderer import (
+    ANSWER,
+    ASKED,
+    CALL,
+    CALLING,
+    MARK,
+    RESULT,
+    TOOL,
+    Renderer,
+    TemplateRefusal,
+    renderer_for,
+)
+from rlhf_cli.data.render.system_prompt import saved_system_prompt, without_system_prompt
 from rlhf_cli.data.render.turns import join_prefills
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, ModelError, Problem, within
@@ -20,6 +42,7 @@ SLOWEST_TEXT = 20.0  # seconds to compile a template and render a few short conv
 DIALOGUE = "dialogue"  # a reward model's tokenizer keeps the template itself under this name, see scored_templates
 UNUSED = "unused"  # a reward model that was trained without a template keeps its base's under this name
 FILE = "file"  # the name of a template that was read from a file; the run saves it with its tokenizer
+TEXT_FORMATS = ("text_only", "tokenized", "labelled")
 ADVICE = f"set data.template to one of {', '.join(TEMPLATES)}, or to a .jinja file"
 
 
@@ -44,18 +67,21 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
 
     Args:
         options: The config section, or only its `template`. With "auto" the template is that of the model's run, else
-            the tokenizer's, else "none".
+            the tokenizer's, else "none". Without a `system_prompt`, the model's is inherited.
         manifest: The manifest of the run that trained the model, or only its `template`; None without a run. If the
             template stays the same, its arguments are inherited.
 
     Raises:
         ModelError: The template does not exist or does not work.
-        ConfigError: A template argument has a reserved name.
+        ConfigError: A template argument has a reserved name, or the template takes no system prompt.
     """
     choice = options if isinstance(options, str) else options.template
     stored: Mapping[str, Any] = {"template": manifest} if isinstance(manifest, str) else manifest or {}
     stored_name = stored.get("template")
-    template = _split_off_bos(_chosen_template(choice, stored_name, tokenizer), tokenizer)
+    template = _split_off_system_prompt(_chosen_template(choice, stored_name, tokenizer), tokenizer)
+    template = _split_off_bos(template, tokenizer)
+    if (system_prompt := getattr(options, "system_prompt", None)) is not None:
+        template = template._replace(system_prompt=system_prompt)
 
     arguments: dict[str, Any] = {}
     add_special_tokens = template.is_builtin or bool(template.bos_text)
@@ -72,7 +98,10 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
     if reserved := sorted(arguments.keys() & RESERVED_ARGUMENTS):
         raise ConfigError(Problem("data.chat_template_kwargs", f"{reserved[0]!r} is set by rlhf; remove it"))
     template = template._replace(arguments=arguments or None, add_special_tokens=add_special_tokens)
-    return _with_stop(as_trained(template, stored), tokenizer)
+    template = _with_stop(as_trained(template, stored), tokenizer)
+    if template.system_prompt:
+        _check_system_prompt(template, tokenizer)
+    return template
 
 
 def _chosen_template(choice: str, stored_name: str | None, tokenizer: Any) -> Template:
@@ -89,12 +118,19 @@ def _chosen_template(choice: str, stored_name: str | None, tokenizer: Any) -> Te
 
 
 def as_trained(template: Template, manifest: Mapping[str, Any]) -> Template:
-    """Drop the marks of transcripts for a model whose run joined conversations without them."""
-    if manifest.get("template") != "none" or (manifest.get("template_options") or {}).get(KEEPS_TRANSCRIPTS):
+    """Add what the manifest of the model's run tells about the conversations that it was trained on."""
+    options = manifest.get("template_options") or {}
+    template = template._replace(row_system=options.get("row_system", template.row_system))
+    if manifest.get("template") != "none":
         return template
-    formats = {name for source in manifest.get("data") or () for name in source.get("formats", ())}
-    had_only_text = formats and formats <= {"text_only", "tokenized", "labelled"}
-    return template if had_only_text else template.without_marks()
+    keeps_transcripts = options.get(KEEPS_TRANSCRIPTS)
+    has_read = options.get("has_read")
+    if has_read is None:  # releases before 0.10.0 recorded only the formats, and none for a merge
+        formats = {name for source in manifest.get("data") or () for name in source.get("formats", ())} or {"paired"}
+        kinds = {"conversation": TURNS, "hh": TRANSCRIPTS if keeps_transcripts else TURNS}
+        has_read = sorted({kinds.get(name, PROMPTS) for name in formats.difference(TEXT_FORMATS)})
+    template = template._replace(has_read=tuple(has_read))
+    return template if keeps_transcripts or not has_read else template.without_marks()
 
 
 def named_template(name: str) -> Template:
@@ -107,6 +143,7 @@ def named_template(name: str) -> Template:
 def describe(template: Template) -> str:
     """The template's name with its arguments, for the log."""
     details = ["the model's own chat template"] if template.name == "tokenizer" else []
+    details += [f"system prompt {template.system_prompt!r:.40}"] if template.system_prompt else []
     details += [f"{name}={value!r:.40}" for name, value in (template.arguments or {}).items()]
     return f"{template.name} ({', '.join(details)})" if details else template.name
 
@@ -119,6 +156,32 @@ def _tokenizer_template(tokenizer: Any, is_chosen: bool = False) -> Template:
     if not jinja:
         raise ModelError(f"data.template=tokenizer: the model's tokenizer has no chat template; {ADVICE}")
     return Template("tokenizer", jinja, tool_use_jinja=named.get("tool_use"))
+
+
+def _split_off_system_prompt(template: Template, tokenizer: Any) -> Template:
+    """The model's system prompt also applies to another template, but not to raw text."""
+    system_prompt = saved_system_prompt(template.jinja)
+    if tokenizer.chat_template and not system_prompt:
+        named = tokenizer.chat_template
+        saved = named if isinstance(named, str) else named.get(DIALOGUE) or named.get("default", "")
+        system_prompt = saved_system_prompt(saved) if template.jinja != NONE or saved.endswith(NONE) else ""
+    return template._replace(
+        jinja=without_system_prompt(template.jinja),
+        tool_use_jinja=template.tool_use_jinja and without_system_prompt(template.tool_use_jinja),
+        system_prompt=system_prompt,
+    )
+
+
+def _check_system_prompt(template: Template, tokenizer: Any) -> None:
+    renderer = renderer_for(template, tokenizer.special_tokens_map)
+    advice = "put the text into the user's message, or choose another template, and set this option to ''"
+    try:
+        text = renderer.prompt([Message("system", ANSWER), ASKED])
+    except TemplateRefusal as error:
+        raise ConfigError(Problem("data.system_prompt", f"with a system message, {error}; {advice}")) from error
+    if ANSWER not in text:
+        problem = f"the chat template ({template.name}) drops system messages; {advice}"
+        raise ConfigError(Problem("data.system_prompt", problem))
 
 
 def _split_off_bos(template: Template, tokenizer: Any) -> Template:

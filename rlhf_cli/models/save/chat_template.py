@@ -6,6 +6,7 @@ from pathlib import Path
 
 from rlhf_cli.common.files import write_text
 from rlhf_cli.data.render.builtin_templates import without_bos
+from rlhf_cli.data.render.system_prompt import saved_system_prompt, with_system_prompt, without_system_prompt
 from rlhf_cli.models.save.base import (
     PROCESSOR_FILES,
     PROCESSOR_TEMPLATE,
@@ -61,10 +62,20 @@ def update_processor_templates(base: Path, directory: Path) -> None:
     if (directory / TEMPLATE_FOLDER).is_dir():  # transformers rejects the two together
         remove_files(directory, [PROCESSOR_TEMPLATE])
     templates = stored_templates(directory)
-    sources = {name: without_bos(jinja) for name, jinja in templates.items()}  # a processor adds BOS itself
-    if stored_templates(base) in (templates, sources) or DEFAULT not in templates:
+    if DEFAULT not in templates:
         return
+    is_same = _sources(stored_templates(base)) == _sources(templates)
+    system_prompt = saved_system_prompt(templates[DEFAULT])
     for path in find_files(directory, (PROCESSOR_TEMPLATE, *PROCESSOR_FILES)):
-        with edited(path) as settings:
-            if settings.get(KEY):
-                settings[KEY] = templates[DEFAULT]
+        own = read_settings(path).get(KEY)
+        if not own or (is_same and not isinstance(own, str)):
+            continue
+        jinja = with_system_prompt(own, system_prompt) if is_same else templates[DEFAULT]
+        if jinja != own:
+            with edited(path) as settings:
+                settings[KEY] = jinja
+
+
+def _sources(templates: dict[str, str]) -> dict[str, str]:
+    """The templates without our statements. A processor adds BOS itself."""
+    return {name: without_bos(without_system_prompt(jinja)) for name, jinja in templates.items()}

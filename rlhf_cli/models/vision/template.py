@@ -13,8 +13,10 @@ from typing import Any
 
 from rlhf_cli.data.prepare.images import has_media
 from rlhf_cli.data.render.renderer import renderer_for
+from rlhf_cli.data.render.system_prompt import without_system_prompt
 from rlhf_cli.data.render.templates import Template, TemplateChoice, resolve_template
 from rlhf_cli.errors import ModelError
+from rlhf_cli.models.save.chat_template import ChatTemplate, named_templates
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.options.schema import SourceConfig
 
@@ -44,13 +46,17 @@ def resolve_model_template(
     is_own = choice == "tokenizer" or (choice == "auto" and trained_with in (None, "tokenizer"))
     if processor is None or not is_own or not _reads_images(processor):
         return resolve_template(options, manifest, tokenizer)
-    if "image" not in str(tokenizer.chat_template) and "image" in str(processor.chat_template) and has_images():
+    if not _renders_images(tokenizer.chat_template) and _renders_images(processor.chat_template) and has_images():
         tokenizer.chat_template = processor.chat_template
     template = resolve_template(options, manifest, tokenizer)
     is_set = trained_with == template.name or (not isinstance(options, str) and options.add_special_tokens is not None)
     if not is_set and _omits_bos(template, tokenizer) and has_images() and processor.adds_bos:
         return template._replace(add_special_tokens=True)
     return template
+
+
+def _renders_images(template: ChatTemplate) -> bool:
+    return any("image" in without_system_prompt(jinja) for jinja in named_templates(template).values())
 
 
 def _reads_images(processor: Processor) -> bool:

@@ -14,7 +14,7 @@ MAX_RESPONSE_LENGTH = 2048
 DEFAULT_WINDOW = 512  # with "auto": tokens in a window of a .txt file, and at least in a packed sequence
 
 DataFormat = Literal["auto", "text_only", "text2text", "conversation", "paired", "ranked", "labelled", "prompts", "hh"]
-TemplateKeyword = Literal["auto", "hh", "chatml", "chatml_tools", "alpaca", "tokenizer", "none"]
+TemplateKeyword = Literal["auto", "hh", "transcript", "chatml", "chatml_tools", "alpaca", "tokenizer", "none"]
 TemplateName = TemplateKeyword | str  # the path of a Jinja file
 TEMPLATE_EXTENSIONS = (".jinja", ".j2", ".jinja2")
 WEIGHT = "weight"  # in data.columns
@@ -103,6 +103,11 @@ class TemplatedSourceConfig(SourceConfig):
     template: TemplateName = opt(
         "auto",
         "chat template: a built-in name, tokenizer, or a .jinja file",
+    )
+    system_prompt: str | None = opt(
+        None,
+        "system message of every conversation without its own, saved as the default of the model's chat template;"
+        " null = that of the model; '' = remove that",
     )
     chat_template_kwargs: dict[str, Any] = opt(
         {},

@@ -40,7 +40,7 @@ def check_teacher(config: DistillConfig, bundle: TokenizerBundle) -> None:
                 " from `rlhf generate`"
             )
         template = resolve_template("auto", artifact.manifest or None, tokenizer)
-        template = template._replace(arguments=bundle.template.arguments)
+        template = template._replace(arguments=bundle.template.arguments, system_prompt=bundle.template.system_prompt)
         if enable_loss(meta_model(policy_config(teacher, config.model))).path == "logits":
             raise ModelError(
                 f"{named} computes its logits in an unknown way, so they cannot be recovered from its hidden states;"

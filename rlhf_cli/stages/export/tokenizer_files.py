@@ -15,6 +15,7 @@ from typing import Any
 from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.saved_template import bos_statement
+from rlhf_cli.data.render.system_prompt import system_statement, with_system_prompt, without_system_prompt
 from rlhf_cli.models.save.base import PROCESSOR_FILES, PROCESSOR_TEMPLATE, TOKENIZER_CONFIG, edited, find_files
 from rlhf_cli.models.save.chat_template import DEFAULT, replace_templates
 from rlhf_cli.models.save.response_template import update_response_template
@@ -90,17 +91,18 @@ def _write_templates(source: Source, folder: Path, bos: str, statements: list[st
     """
     # The line break after a statement is trimmed. It keeps the template's first line at the start of a line.
     arguments = "".join(f"{statement}\n" for statement in statements)
-    prelude = bos + arguments
-    templates = {DEFAULT: source.template.jinja, "tool_use": source.template.tool_use_jinja}
+    template = source.template
+    prelude = bos + system_statement(template, source.tokenizer.special_tokens_map) + arguments
+    templates = {DEFAULT: template.jinja, "tool_use": template.tool_use_jinja}
     replace_templates(folder, {name: prelude + jinja for name, jinja in templates.items() if jinja})
     for path in find_files(folder, (PROCESSOR_TEMPLATE, *PROCESSOR_FILES)):  # a wrapper's processor has its own copy
         with edited(path) as settings:
             stored = settings.get("chat_template")
-            if keep_images and isinstance(stored, str) and "image" in stored:
-                jinja = source.template.jinja if "image" in source.template.jinja else stored
-                settings["chat_template"] = arguments + jinja  # the processor adds BOS itself
+            if keep_images and isinstance(stored, str) and "image" in without_system_prompt(stored):
+                jinja = template.jinja if "image" in template.jinja else stored  # the processor adds BOS itself
+                settings["chat_template"] = with_system_prompt(arguments + jinja, template.system_prompt)
             elif stored:
-                settings["chat_template"] = prelude + source.template.jinja
+                settings["chat_template"] = prelude + template.jinja
 
 
 def _assignment(name: str, value: Any) -> str:
