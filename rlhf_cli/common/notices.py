@@ -67,6 +67,7 @@ KINDS = {
     "scoring_changed": Kind(RESULT, EVENT, "The run was resumed by a release that computes scores differently.", True),
     "untrained_tokens": Kind(RESULT, EVENT, "The model cannot learn to generate some special tokens."),
     "teacher_template": Kind(RESULT, CHECK, "The teacher reads a chat template other than its own."),
+    "other_format": Kind(RESULT, CHECK, "Conversations lack the turn marks or the system prompt that a model needs."),
     "batched_rope": Kind(RESULT, CHECK, "With remote code for LongRoPE, a long row changes its whole batch.", True),
     "biased_kl": Kind(RESULT, CHECK, "Sampling options bias the KL estimate.", True),
     "weak_reward_model": Kind(RESULT, CHECK, "A reward model is not clearly better than a baseline."),

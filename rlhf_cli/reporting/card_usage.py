@@ -19,6 +19,10 @@ RESPONSE = '{"role": "assistant", "content": "Seven."}'
 READER_CLASSES = {"tokenizer": "AutoTokenizer", "processor": "AutoProcessor"}
 REPO = 'repo = "MODEL"  # the id of this repository, or a directory with its files'
 GENERATE = "print({}.decode(model.generate(**inputs, max_new_tokens=64)[0]))"
+LACKS_SYSTEM = (
+    "# Every training conversation began with the same system message. Put it first, since the chat template does not"
+    "\n# add it. Training with data.system_prompt makes it the default."
+)
 SCORE = "print(model(**inputs).logits)"
 
 
@@ -46,9 +50,15 @@ def _pipeline_example(folder: Path, manifest: Mapping[str, Any]) -> str:
         "model = AutoPeftModelForCausalLM.from_pretrained(repo)",
         "stops = GenerationConfig.from_pretrained(repo).eos_token_id",
         'generate = pipeline("text-generation", model, tokenizer=repo, eos_token_id=stops)',
+        *_system_comment(manifest),
         f"print(generate({inputs}, max_new_tokens=64))",
     ]
     return "\n".join(["```python", *code, "```"])
+
+
+def _system_comment(manifest: Mapping[str, Any]) -> list[str]:
+    """The message itself may be private."""
+    return [LACKS_SYSTEM] if (manifest.get("template_options") or {}).get("row_system") else []
 
 
 def _template_arguments(manifest: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -94,6 +104,7 @@ def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, ha
         REPO,
         f"{reader} = {reader_class}.from_pretrained({source})",
         f"model = {auto_class}.from_pretrained({source})",
+        *_system_comment(manifest),
         *inputs,
         SCORE if scores else GENERATE.format(reader),
     ]

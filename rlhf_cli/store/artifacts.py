@@ -483,9 +483,10 @@ def is_trained_on(adapter: Artifact, model: str) -> bool:
 def differ_by_rows(reward_template: str | None, policy_template: str | None) -> bool:
     """Whether the training rows alone can give these templates to a reward model and a policy of the same base.
 
-    Plain text gets no template, and rows with roles get ChatML if the base has none.
+    If the base has none, plain text gets none either, transcripts get their own marks, and messages get ChatML.
     """
-    return reward_template == "none" or (policy_template == "none" and reward_template == "chatml")
+    as_written = ("none", "transcript")
+    return reward_template in as_written or (policy_template in as_written and reward_template in ("chatml", "hh"))
 
 
 def token_mismatch(ours: Artifact, theirs: Artifact) -> str | None:

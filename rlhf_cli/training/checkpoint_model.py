@@ -44,7 +44,7 @@ from rlhf_cli.store.manifest import finished_manifest, read_manifest
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.training.rl.models import AVERAGE, POLICY
 from rlhf_cli.training.run.automatic import apply_phase, start_facts
-from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_tokenizer_bundle, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_tokenizer_bundle
 from rlhf_cli.training.run.data.leakage import TRAINED_ROWS
 from rlhf_cli.training.run.model.build import build_model
 from rlhf_cli.training.run.model.start import find_start, load_base, make_trainable
@@ -89,7 +89,7 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
         config = _for_loading(run)
         base = _checked_base(config, manifest)
         if stage.iterates:
-            bundle = pretrained_tokenizer_bundle(config.model, config.data, run, expects_images=read_images)
+            bundle = load_policy_bundle(config, run, expects_images=read_images)
             model = _build_policy(config, bundle, run)
         else:
             if config.model.tokenizer.train != "none" and not (run_dir / "tokenizer").is_dir():

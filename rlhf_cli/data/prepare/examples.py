@@ -23,6 +23,7 @@ from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
 from rlhf_cli.data.parse.images import IGNORE, FileImages, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
 from rlhf_cli.data.parse.tokenized import parse_tokenized
+from rlhf_cli.data.prepare.conversations import conversation_kind, system_digest
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.prepare.tokenized import trains_on_ids
 from rlhf_cli.data.read.image_files import ImageFiles
@@ -64,14 +65,15 @@ class Example:
     encoded: list[EncodedRow | RowError] = field(default_factory=list)
 
     def __getstate__(self) -> dict[str, Any]:
-        """A pickled example has its digests and its size, but whoever loads it must set its source.
+        """A pickled example has its digests, size and outline, but whoever loads it must set its source.
 
         An encoded one loses its messages, which would take the main process as long to receive as the tokens.
         """
         texts = self.bare_texts
         if self.encoded:
             texts = tuple(replace(text, messages=()) if isinstance(text, rows.DialogueRow) else text for text in texts)
-        return vars(self) | {"source": None, "texts": texts, "digests": self.digests, "size": self.size}
+        summary = {"digests": self.digests, "size": self.size, "outline": self.outline}
+        return vars(self) | {"source": None, "texts": texts, **summary}
 
     @property
     def bare_texts(self) -> tuple[rows.TrainingRow, ...]:
@@ -88,6 +90,16 @@ class Example:
     def digests(self) -> tuple[int, ...]:
         """row_digest of each text."""
         return tuple(map(rows.row_digest, self.texts))
+
+    @cached_property
+    def outline(self) -> tuple[str, str] | None:
+        """The kind of its conversation and the digest of its system message, or "" without one. None for a text."""
+        text = self.texts[0]
+        if not (isinstance(text, rows.DialogueRow) and text.messages):
+            return None
+        first = text.messages[0]
+        has_system = first.role in ("system", "developer")
+        return conversation_kind(text.messages), system_digest(first.content) if has_system else ""
 
     @cached_property
     def size(self) -> int:

@@ -118,6 +118,8 @@ class Tokenization:
         if example.spans:
             stats.images += max(map(len, example.spans))
             stats.image_tokens += sum(span.num_tokens for spans in example.spans for span in spans)
+        if example.outline is not None:
+            stats.add_conversation(*example.outline)
         for note in notes:
             stats.template_notes[note] += 1
         return None

@@ -77,6 +77,8 @@ class SourceStats:
         cell_types: How the extra columns of tables are passed on; see parse/cells.py.
         warnings: Remarks of the reader, such as a skipped title row, by subject.
         template_notes: Number of rows for each remark about the chat template.
+        conversations: The kinds of conversations among the kept rows; see `conversation_kind`.
+        system_digests: Of their first two different system messages, with "" for a conversation that has none.
     """
 
     formats: list[str] = field(default_factory=list)
@@ -96,6 +98,14 @@ class SourceStats:
     cell_types: dict[str, str] = field(default_factory=dict)
     warnings: dict[str, str] = field(default_factory=dict)
     template_notes: Counter[str] = field(default_factory=Counter)
+    conversations: list[str] = field(default_factory=list)
+    system_digests: list[str] = field(default_factory=list)
+
+    def add_conversation(self, kind: str, system_digest: str) -> None:
+        if kind not in self.conversations:
+            self.conversations.append(kind)
+        if system_digest not in self.system_digests and len(self.system_digests) < 2:
+            self.system_digests.append(system_digest)
 
 
 @dataclass
@@ -188,6 +198,9 @@ class Source:
             del info["trained_tokens"]
         for name in ("images", "image_tokens", "images_digest", "longest", "cell_types", "warnings", "template_notes"):
             if not info[name]:
+                del info[name]
+        for name in ("conversations", "system_digests"):
+            if not any(info[name]):
                 del info[name]
         if self.hub_id is not None and (commit := hub.commit_of(self.hub)):
             info["commit"] = commit

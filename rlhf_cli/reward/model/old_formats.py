@@ -23,6 +23,7 @@ from rlhf_cli.store.locate import find_parent
 
 def with_trained_format(found: Artifact, tokenizer: Any) -> Artifact:
     """Return a reward model with the manifest that it would get today, as far as its records tell."""
+    found = _with_adapter_data(found)
     if trained_on(found) or not found.manifest:
         return found
     with suppress(RlhfError, OSError, KeyError):  # a record or a parent is gone
@@ -31,6 +32,17 @@ def with_trained_format(found: Artifact, tokenizer: Any) -> Artifact:
             template = TEMPLATES["none"].manifest_entries if format == "text" else {}
             manifest: Any = {**found.manifest, **template, TRAINED_ON: format}
             return found._replace(manifest=manifest)
+    return found
+
+
+def _with_adapter_data(found: Artifact) -> Artifact:
+    """Before 0.10.0, a merge without a template did not record which conversations its adapter had read."""
+    manifest = found.manifest
+    if manifest.get("template") != "none" or manifest.get("data") or "parents" not in manifest:
+        return found
+    with suppress(RlhfError, OSError):  # the adapter is gone
+        if adapter := _earlier_head(Path(found.path).resolve().parent, manifest):
+            return found._replace(manifest={**manifest, "data": adapter.manifest.get("data")})
     return found
 
 

@@ -7,6 +7,8 @@ from dataclasses import replace
 
 from transformers import PreTrainedModel
 
+from rlhf_cli.common.notices import notify
+from rlhf_cli.data.prepare.conversations import conversation_kind, missing_marks
 from rlhf_cli.data.render.builtin_templates import NONE
 from rlhf_cli.data.render.control_tokens import as_spelled, response_escaper
 from rlhf_cli.data.render.score_token import TOKEN
@@ -95,6 +97,7 @@ class ModelReader:
             self.expect_images()
         reserved = reserved_texts(self.encoder) if self.encoder and self.has_images else []
         texts = [self._as_read(text, reserved) for text in texts]
+        self._warn_of_missing_marks(texts)
         try:
             if self.encoder is None:
                 as_pair = self.config.type == "model"
@@ -105,6 +108,14 @@ class ModelReader:
             raise DataError(f"{error}; raise {key}.max_length, or shrink them with {key}.processor_kwargs") from error
         except DataError as error:
             raise DataError(f"{error}; choose another template with the reward source's `template`") from error
+
+    def _warn_of_missing_marks(self, texts: Sequence[ScoredText]) -> None:
+        """An encoder's input names the roles."""
+        if self.encoder is None or self.config.template != "auto" or self.template.jinja != NONE:
+            return
+        kinds = {conversation_kind(text.prompt) for text in texts if not isinstance(text.prompt, str)}
+        if problem := missing_marks(self.template, kinds, f"{self.info.key}.template"):
+            notify("other_format", f"reward source {self.name!r}: {problem}")
 
     def _as_read(self, text: ScoredText, reserved: Sequence[str]) -> ScoredText:
         text = as_conversation(text, self.marks)

@@ -12,6 +12,7 @@ from statistics import fmean
 from torch import Tensor
 
 from rlhf_cli.common.stats.means import ratio_of
+from rlhf_cli.data.prepare.conversations import trained_entries
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
@@ -40,7 +41,7 @@ from rlhf_cli.training.rl.startup import (
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.images import for_data
-from rlhf_cli.training.run.data.inputs import load_rows, pretrained_tokenizer_bundle, record_rows
+from rlhf_cli.training.run.data.inputs import load_policy_bundle, load_rows, record_rows
 from rlhf_cli.training.run.session import Run, as_rank
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
@@ -96,11 +97,11 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         bundle, prompts = open_prompts(config, run)
     else:
         run.announce("reading and tokenizing the data")
-        bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
+        bundle = load_policy_bundle(config, run)
         text = load_rows(text_settings(config), bundle, run, "data")
         bundle = for_data(bundle, text, config)
         prompts = prompts_of(text, config, bundle)
-        run.update_manifest(**bundle.template.manifest_entries, data=text.info)
+        run.update_manifest(**trained_entries(config.data, bundle.template, text.info))
         record_rows(text, run)
     check_teacher(config, bundle)
 

@@ -12,14 +12,14 @@ from rlhf_cli.training.plan.rl.dry_run import show_plan
 from rlhf_cli.training.plan.supervised import Rows
 from rlhf_cli.training.run.automatic import start_dry_run
 from rlhf_cli.training.run.data.images import for_data
-from rlhf_cli.training.run.data.inputs import prepare_rows, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.inputs import load_policy_bundle, prepare_rows
 from rlhf_cli.training.run.model.end_tokens import find_end_tokens
 
 
 def dry_run(config: DistillConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
     config, resolver = start_dry_run(config)
-    bundle = pretrained_tokenizer_bundle(config.model, config.data)
+    bundle = load_policy_bundle(config)
     check_teacher(config, bundle)
     find_end_tokens(config, bundle, print_wrapped)
     prompts = None

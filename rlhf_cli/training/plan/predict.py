@@ -20,7 +20,7 @@ from rlhf_cli.options.schema import PpoConfig, SftConfig
 from rlhf_cli.reporting.metrics import flops_per_token, measured_peak_flops
 from rlhf_cli.training.plan.rl.memory import Estimate
 from rlhf_cli.training.plan.supervised import planned_dtype
-from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.inputs import load_policy_bundle
 
 TRAINING_EFFICIENCY = 0.55  # of the matrix throughput, with the recomputation of gradient checkpointing counted
 DECODING_EFFICIENCY = {"own": 0.5, "vllm": 0.7}  # of the memory bandwidth
@@ -89,7 +89,7 @@ def predict_sft(config: SftConfig, length: int, world_size: int, device: Device)
 def predict_grpo(config: PpoConfig, prompt_length: int, world_size: int, device: Device) -> Prediction:
     """For prompts of `prompt_length` tokens and responses of the maximum length."""
     on_gpu = device.num_bytes is not None
-    bundle = pretrained_tokenizer_bundle(config.model, config.data)
+    bundle = load_policy_bundle(config)
     plan = Estimate(config, bundle, prompt_length, world_size, on_gpu, device.num_bytes)
     in_trainer = plan.most
     if plan.vllm is not None:  # torch's counter does not see the other process

@@ -9,6 +9,7 @@ from typing import TypeVar
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
+from rlhf_cli.data.prepare.conversations import trained_entries
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
@@ -36,7 +37,7 @@ from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.data.images import for_data
-from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_prompts
 from rlhf_cli.training.run.data.subsets import pick_prompts
 from rlhf_cli.training.run.model.response_limit import measure_limit
 from rlhf_cli.training.run.model.trial import try_largest_pass
@@ -47,14 +48,14 @@ ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
 def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
     """Load the tokenizer and the prompts, and record them in the manifest. All ranks call it."""
-    bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
+    bundle = load_policy_bundle(config, run)
     toolbox = open_toolbox(config.environment)
     if toolbox is not None:
         agent = config.environment.agent
         protocol = ToolProtocol(bundle.tokenizer, bundle.template)
         run.say(f"agent: {agent}" if agent else toolbox.describe(protocol.format.name))
     prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
-    run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
+    run.update_manifest(**trained_entries(config.data, bundle.template, prompts.info))
     for option in config.kl_biases:
         notify("biased_kl", f"with {option}, responses are not sampled from the policy itself, so KL is biased")
     return for_data(bundle, prompts, config), prompts

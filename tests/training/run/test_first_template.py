@@ -1,4 +1,4 @@
-"""A model without a chat template gets chatml for rows with roles, and nothing else changes."""
+"""A model without a chat template gets the one that marks the turns of its data."""
 
 import csv
 import json
@@ -8,13 +8,15 @@ import pytest
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.data.prepare.roles import has_roles
+from rlhf_cli.data.prepare.roles import spellings
 from rlhf_cli.options.automatic.composed import PlannedCommand, planning
 from rlhf_cli.options.schema import DataConfig
+from rlhf_cli.reward import open_reward
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle
 from tests.support.data_tokenizers import byte_bpe, data_keys
-from tests.support.stage_cases import compose, words, words_from, write_rows
+from tests.support.notices import record_notices
+from tests.support.stage_cases import compose, rm_words, words, words_from, write_rows
 
 RUN = "tests.support.stage_cases:run_sft"
 ASKED = {"role": "user", "content": "Hi"}
@@ -24,36 +26,43 @@ CHAT = {"messages": [ASKED, YES]}
 PAIR = {"chosen": [ASKED, YES], "rejected": [ASKED, NO]}
 STRINGS = {"prompt": "Hi", "response": "Yes"}
 TRANSCRIPT = "\n\nHuman: Hi\n\nAssistant:"
+LMFLOW = "###Human: Hi###Assistant:"
 
 
 @pytest.mark.parametrize(
     ("row", "expected"),
     [
-        (CHAT, True),
-        (PAIR, True),
-        ({"conversations": [{"from": "human", "value": "Hi"}, {"from": "gpt", "value": "Yes"}]}, True),
-        ({"prompt": [ASKED], "completion": [YES]}, True),
-        ({"prompt": [ASKED], "responses": ["Yes", "No"], "ranks": [1, 2]}, True),
-        ({"messages": [ASKED], "chosen": "Yes", "rejected": "No"}, True),
-        ({"text": "Hi"}, False),
-        (STRINGS, False),
-        (STRINGS | {"system": "Be brief."}, False),
-        ({"prompt": "Hi", "responses": ["Yes", "No"], "ranks": [1, 2]}, False),
-        ({"chosen": TRANSCRIPT + " Yes", "rejected": TRANSCRIPT + " No"}, False),
-        (STRINGS | {"prompt_messages": [ASKED], "prompt_transcript": TRANSCRIPT}, False),
-        (CHAT | {"input_ids": [5, 6], "labels": [-100, 6]}, False),
+        (CHAT, "messages"),
+        (PAIR, "messages"),
+        ({"conversations": [{"from": "human", "value": "Hi"}, {"from": "gpt", "value": "Yes"}]}, "messages"),
+        ({"prompt": [ASKED], "completion": [YES]}, "messages"),
+        ({"prompt": [ASKED], "responses": ["Yes", "No"], "ranks": [1, 2]}, "messages"),
+        ({"messages": [ASKED], "chosen": "Yes", "rejected": "No"}, "messages"),
+        ({"text": "Hi"}, None),
+        ({"chosen": "Yes", "rejected": "No"}, None),
+        (STRINGS, "strings"),
+        (STRINGS | {"system": "Be brief."}, "columns"),
+        (STRINGS | {"history": [["Who?", "Me."]]}, "columns"),
+        ({"prompt": "Hi", "responses": ["Yes", "No"], "ranks": [1, 2]}, "strings"),
+        ({"chosen": TRANSCRIPT + " Yes", "rejected": TRANSCRIPT + " No"}, "transcript"),
+        ({"text": TRANSCRIPT + " Yes"}, "transcript"),
+        ({"prompt": TRANSCRIPT, "response": " Yes"}, "transcript"),
+        (STRINGS | {"prompt_messages": [ASKED], "prompt_transcript": TRANSCRIPT}, "transcript"),
+        ({"positive": LMFLOW + " Yes", "negative": LMFLOW + " No"}, "hh"),
+        ({"text": LMFLOW + " Yes"}, None),
+        (CHAT | {"input_ids": [5, 6], "labels": [-100, 6]}, None),
     ],
 )
-def test_rows_with_roles(row, expected, tmp_path):
-    assert has_roles(DataConfig(**data_keys(tmp_path, [row]))) == expected
+def test_the_spelling_of_turns(row, expected, tmp_path):
+    assert spellings(DataConfig(**data_keys(tmp_path, [row]))) == {expected} - {None}
 
 
 def test_messages_count_in_any_file_and_after_a_bad_row(tmp_path):
     write_rows(tmp_path / "a.jsonl", [STRINGS] * 200)
     with (tmp_path / "b.csv").open("w") as file:
         csv.writer(file).writerows([["messages"], ["[{"], [json.dumps(CHAT["messages"])]])
-    assert has_roles(DataConfig(path=str(tmp_path), limit=1))
-    assert not has_roles(DataConfig(path=str(tmp_path), row_format="{messages}"))
+    assert "messages" in spellings(DataConfig(path=str(tmp_path), limit=1))
+    assert not spellings(DataConfig(path=str(tmp_path), row_format="{messages}"))
 
 
 @pytest.fixture(scope="module")
@@ -78,14 +87,31 @@ def planned_template(models, stage, model, *options):
         ("sft base", "chatml"),
         ("rm base", "chatml"),
         ("rm head", "none"),
-        ("dpo base", "none"),
+        ("dpo base", "chatml"),
+        ("dpo base defaults_of=0.9.0", "none"),
+        ("sft base defaults_of=0.9.0", "chatml"),
         ("sft base data.template=none", "none"),
         ("sft base defaults_of=0.8.0", "none"),
         ("rm base defaults_of=0.5.0", "none"),
     ],
 )
-def test_only_sft_and_a_new_reward_model_choose_a_template(command, expected, models):
+def test_a_stage_chooses_a_template_for_messages(command, expected, models):
     assert planned_template(models, *command.split()) == expected
+
+
+@pytest.mark.parametrize(
+    ("row", "options", "in_sft", "in_dpo"),
+    [
+        ({"text": "Hi"}, {"data__template": "none"}, "chatml", "chatml"),
+        (STRINGS, {}, "chatml", "none"),
+        ({"text": TRANSCRIPT + " Yes"}, {}, "transcript", "transcript"),
+        ({"text": TRANSCRIPT + " Yes"}, {"defaults_of": "0.9.0"}, "transcript", "transcript"),
+    ],
+)
+def test_the_template_for_messages_after_an_earlier_run(row, options, in_sft, in_dpo, models, train, tmp_path):
+    data = write_rows(tmp_path / "rows.jsonl", [row] * 8)
+    run = train("run", words(data, **{"data__template": "auto", "train__max_steps": 1} | options))
+    assert (planned_template(models, "sft", run), planned_template(models, "dpo", run)) == (in_sft, in_dpo)
 
 
 @pytest.mark.parametrize(("name", "expected"), [("auto", "chatml"), ("none", "none")])
@@ -105,6 +131,28 @@ def test_a_run_and_its_model_keep_their_template(name, expected, models, train, 
     write_json(run / "manifest.json", read_manifest(run) | {"started_by": "0.8.0", "template": None})
     with planning(PlannedCommand(resumed=run)):
         assert planned_template(models, "sft", "base") == "none"
+
+
+def test_a_shared_template_does_not_reach_a_reward_model_for_plain_text(models, train, tmp_path):
+    data = write_rows(tmp_path / "texts.jsonl", [{"chosen": f"Yes {n}", "rejected": f"No {n}"} for n in range(8)])
+    options = words_from(models / "base", rm_words(data, data__template="chatml", train__max_steps=1))
+    run = train("run", options, case="tests.support.stage_cases:run_rm")
+    assert open_reward(run).score(["Yes "], ["1"]) == open_reward(run, template="none").score(["Yes "], ["1"])
+
+
+def test_a_reward_model_that_read_transcripts_without_a_template_warns_of_other_prompts(models, train, tmp_path):
+    rows = [{"chosen": f"{TRANSCRIPT} Yes {n}", "rejected": f"{TRANSCRIPT} No"} for n in range(8)]
+    data = write_rows(tmp_path / "pairs.jsonl", rows)
+    options = words_from(models / "base", rm_words(data, data__template="none", train__max_steps=1))
+    run = train("run", options, case="tests.support.stage_cases:run_rm")
+    manifest = read_manifest(run)
+    del manifest["template_options"]["has_read"]  # as in release 0.9.0
+    write_json(run / "manifest.json", manifest)
+    warnings = record_notices()
+    marked = open_reward(run, template="transcript").score(["Hi"], ["Yes"])
+    assert not warnings
+    assert open_reward(run).score(["Hi"], ["Yes"]) != marked
+    assert "template=transcript" in warnings[0]
 
 
 def test_the_card_and_the_guide_give_pipeline_the_template_and_stops_of_an_adapter(models, train, tmp_path):

@@ -51,7 +51,7 @@ from rlhf_cli.training.run.advice import few_steps, length_in_iterations
 from rlhf_cli.training.run.automatic import apply_phase
 from rlhf_cli.training.run.commands import command_name
 from rlhf_cli.training.run.data.images import describe_images, for_data, load_text
-from rlhf_cli.training.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle
 from rlhf_cli.training.run.data.leakage import record_prompts
 from rlhf_cli.training.run.data.shown_inputs import WITH_PLACEHOLDER, rl_inputs, show_inputs
 from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
@@ -80,7 +80,7 @@ def show_plan(
     Raises:
         ConfigError: The run cannot fit on this node's GPUs.
     """
-    bundle = bundle or pretrained_tokenizer_bundle(requested.model, requested.data)
+    bundle = bundle or load_policy_bundle(requested)
     config = with_micro_batch(requested, world_size)
     toolbox = open_toolbox(config.environment)
     tools_of = toolbox.tools_of if toolbox else None

@@ -112,9 +112,9 @@ def token_mismatch(
     template = known[key]
     if template is None:
         return "has a different tokenizer from the policy"
-    if template.jinja != bundle.template.jinja and not (
-        allows_none and differ_by_rows(template.name, bundle.template.name)
-    ):
+    names = (template.name, bundle.template.name)
+    may_differ = set(names) == {"none", "transcript"} or (allows_none and differ_by_rows(*names))
+    if template.jinja != bundle.template.jinja and not may_differ:
         ours = bundle.template.name
         return (
             f"was trained with the template {template.name}, but the policy uses {ours}; train it again with"

@@ -1,4 +1,4 @@
-"""Give a model without a chat template its first one, if SFT or a new reward model trains it on messages."""
+"""Give a model without a chat template the one that marks the turns on which it is trained."""
 
 from __future__ import annotations
 
@@ -7,29 +7,37 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.compat.transcripts import joins_messages
-from rlhf_cli.data.prepare.roles import has_roles
-from rlhf_cli.data.render.templates import UNUSED, TemplateOptions
+from rlhf_cli.data.prepare.roles import spellings
+from rlhf_cli.data.render.builtin_templates import TRANSCRIPTS, TURNS, Template
+from rlhf_cli.data.render.templates import UNUSED
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.models.heads.reward_head import continues_head
 from rlhf_cli.models.heads.score_token import trained_on
 from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
-from rlhf_cli.options.schema import SupervisedConfig
-from rlhf_cli.store.artifacts import find
+from rlhf_cli.options.schema import RlConfig, SupervisedConfig
+from rlhf_cli.options.schema.data import TemplatedSourceConfig
+from rlhf_cli.store.artifacts import Artifact, find
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.session import Run
 
-FIRST_TEMPLATE = "chatml"
+FIRST_TEMPLATES = ("chatml", "transcript", "hh")
 
 
-def with_first_template(config: SupervisedConfig, run: Run | None) -> TemplateOptions:
-    """Return `config.data` for a tokenizer without a template. All ranks call it. `run` is None in a dry run."""
-    if config.data.template != "auto" or not (config.TEACHES_TEMPLATE and config.release_rules.marks_roles):
+def with_first_template(config: SupervisedConfig | RlConfig, none: Template, run: Run | None) -> TemplatedSourceConfig:
+    """Return `config.data` for a model without a template. All ranks call it.
+
+    Args:
+        none: The template that the model has so far.
+        run: None in a dry run.
+    """
+    if config.data.template != "auto" or not config.release_rules.marks_roles:
         return config.data
     if run is None:
-        is_needed = _needs_template(config, planned_command.get(PlannedCommand()).resumed)
+        name = _first_template(config, none, planned_command.get(PlannedCommand()).resumed)
     else:
-        is_needed = from_main(lambda: _needs_template(config, run.run_dir))
-    return replace(config.data, template=FIRST_TEMPLATE) if is_needed else config.data
+        name = from_main(lambda: _first_template(config, none, run.run_dir))
+    options: Any = config.data
+    return replace(options, template=name) if name in FIRST_TEMPLATES else config.data
 
 
 def has_unused_template(config: SupervisedConfig, tokenizer: Any) -> bool:
@@ -38,20 +46,45 @@ def has_unused_template(config: SupervisedConfig, tokenizer: Any) -> bool:
     return is_kept and config.data.template == "auto" and trained_on(find(str(config.model.path))) == "text"
 
 
-def _needs_template(config: SupervisedConfig, run_dir: Path | None) -> bool:
-    if run_dir is not None:
-        if joins_messages(run_dir):
-            return False
-        if chosen := read_manifest(run_dir).get("template"):  # a checkpoint is readable without its data
-            return chosen == FIRST_TEMPLATE
-    return not _has_input_format(config) and has_roles(config.data)
-
-
-def _has_input_format(config: SupervisedConfig) -> bool:
-    """Whether an earlier run, or the training of a stored head, has decided what the model reads."""
+def _first_template(config: SupervisedConfig | RlConfig, none: Template, run_dir: Path | None) -> str:
+    """A resumed run and a branch keep their template. A checkpoint is thus readable without its data."""
+    parent = config.models.continued_run if isinstance(config, RlConfig) else None
+    for started in filter(None, (run_dir, Path(parent).expanduser() if parent else None)):
+        if joins_messages(started):
+            return "none"
+        if chosen := read_manifest(started).get("template"):
+            return chosen
     model = config.model
-    if not model.path or model.init == "scratch":
-        return False
-    if find(model.path, "policy", "reward").template:
-        return True
-    return config.HAS_SCORE_HEAD and continues_head(model.path, model.revision, model.trust_remote_code)
+    found = find(model.path, "policy", "reward") if model.path and _is_pretrained(config) else Artifact("", "")
+    has_head = bool(found.path) and _continues_head(config)
+    can_teach = isinstance(config, SupervisedConfig) and config.TEACHES_TEMPLATE and not has_head
+    if not config.release_rules.marks_turns:
+        return "chatml" if can_teach and not found.template and "messages" in spellings(config.data) else "none"
+    if TURNS in none.has_read:
+        return "none"
+    name = _marking_template(config.data, none)
+    reads_joined = bool(none.has_read) or (has_head and not found.template)
+    is_new_format = name == "chatml" or none.drops_marks
+    return "none" if reads_joined and is_new_format and not can_teach else name
+
+
+def _marking_template(data: TemplatedSourceConfig, none: Template) -> str:
+    found = spellings(data)
+    if found and none.has_read == (TRANSCRIPTS,):
+        return "transcript"
+    if "messages" in found:
+        return "chatml"
+    if own_marks := found & {"transcript", "hh"}:
+        return max(own_marks)
+    system_prompt = none.system_prompt if data.system_prompt is None else data.system_prompt
+    return "chatml" if "columns" in found or (found and system_prompt) else "none"
+
+
+def _is_pretrained(config: SupervisedConfig | RlConfig) -> bool:
+    return isinstance(config, RlConfig) or config.model.init != "scratch"
+
+
+def _continues_head(config: SupervisedConfig | RlConfig) -> bool:
+    model = config.model
+    scores = isinstance(config, SupervisedConfig) and config.HAS_SCORE_HEAD
+    return scores and continues_head(str(model.path), model.revision, model.trust_remote_code)

@@ -17,6 +17,7 @@ from rlhf_cli.compat.old_data import options_as_started
 from rlhf_cli.compat.score_tokens import token_as_started
 from rlhf_cli.compat.transcripts import template_as_started
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
+from rlhf_cli.data.prepare.conversations import trained_entries, warn_of_other_format
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
@@ -25,6 +26,7 @@ from rlhf_cli.data.render.score_token import (
     ScoreToken,
 )
 from rlhf_cli.data.render.templates import (
+    TEMPLATES,
     Template,
     TemplateChoice,
     as_trained,
@@ -53,9 +55,10 @@ from rlhf_cli.options.schema import (
     LoadedModelConfig,
     PreferenceDataConfig,
     PromptDataConfig,
+    RlConfig,
     SupervisedConfig,
 )
-from rlhf_cli.options.schema.data import TokenSourceConfig
+from rlhf_cli.options.schema.data import TemplatedSourceConfig, TokenSourceConfig
 from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.training.run.data.applied_template import applied_template, format_of
@@ -110,14 +113,12 @@ def load_tokenizer_bundle(
             return bundle._replace(
                 template=resolve_template(replace(config.data, template="tokenizer"), None, bundle.tokenizer)
             )
-        if bundle.template.name == "none" and (options := with_first_template(config, run)) is not config.data:
-            return bundle._replace(template=resolve_template(options, None, bundle.tokenizer))
-        return bundle
-    options = with_first_template(config, run)
+        return _with_marks(bundle, config, run)
+    options = with_first_template(config, TEMPLATES["none"], run)
     folder = run_dir / "tokenizer"
     with nullcontext() if run is None else long_work():  # the other ranks wait for the files
         if (run is None or run.ranks.is_main) and not folder.is_dir():
-            template = named_template(options.template)
+            template = named_template(options.template)._replace(system_prompt=options.system_prompt or "")
             read_texts: Any = comparison_texts if isinstance(config.data, PreferenceDataConfig) else train_texts
             trained = train_tokenizer(settings.train, read_texts(config.data, template), settings.vocab_size)
             with directory_aside(folder) as aside:
@@ -125,6 +126,19 @@ def load_tokenizer_bundle(
     tokenizer = load_tokenizer(folder)
     new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
     return TokenizerBundle(tokenizer, _as_started(resolve_template(options, None, tokenizer), run), new_tokens)
+
+
+def load_policy_bundle(config: RlConfig, run: Run | None = None, expects_images: bool | None = None) -> TokenizerBundle:
+    """The tokenizer and template of a stage that trains on prompts. run: None in a dry run."""
+    bundle = pretrained_tokenizer_bundle(config.model, config.data, run, expects_images=expects_images)
+    return _with_marks(bundle, config, run)
+
+
+def _with_marks(bundle: TokenizerBundle, config: SupervisedConfig | RlConfig, run: Run | None) -> TokenizerBundle:
+    if bundle.template.name != "none" or (options := with_first_template(config, bundle.template, run)) is config.data:
+        return bundle
+    template = resolve_template(options, None, bundle.tokenizer)
+    return bundle._replace(template=template._replace(row_system=bundle.template.row_system))
 
 
 def pretrained_tokenizer_bundle(
@@ -180,7 +194,10 @@ def prepare_rows(
     if isinstance(data, FeedbackDataConfig):
         prepare = prepare_feedback
     digest = tokenizer_digest(bundle.tokenizer)
-    return prepare(data, bundle.tokenizer, digest, bundle.template, report, entry, bundle.processor)
+    prepared = prepare(data, bundle.tokenizer, digest, bundle.template, report, entry, bundle.processor)
+    if isinstance(data, TemplatedSourceConfig) and data.LENGTH_KEY:  # otherwise it is not the stage's own data
+        warn_of_other_format(data, bundle.template, prepared.info)
+    return prepared
 
 
 def load_rows(data: TokenSourceConfig, bundle: TokenizerBundle, run: Run, role: Role | None = None) -> Any:
@@ -224,7 +241,7 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
     bundle = load_tokenizer_bundle(config, run.run_dir, run)
     data = load_rows(config.data, bundle, run, "data")
     bundle = bundle.as_applied(config, data)
-    run.update_manifest(**bundle.template.manifest_entries, trained_on=bundle.trained_on, data=data.info)
+    run.update_manifest(**trained_entries(config.data, bundle.template, data.info), trained_on=bundle.trained_on)
     if isinstance(data, PreparedComparisons):
         held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
         run.say(f"{data.kind}: {len(data.train)} to train on, {held_out}")
@@ -255,8 +272,7 @@ def describe_template(bundle: TokenizerBundle, data: Dataset) -> str:
         has_dialogues = data.templated
         line += "" if has_dialogues else "; rows without a prompt are read as plain text"
     if template.name == "none" and has_dialogues:
-        line += "; Human/Assistant transcripts stay as written, but otherwise" if template.keeps_transcripts else ";"
-        line += " prompt and response are joined without a separator (data.template=hh, chatml or alpaca adds one)"
+        line += "; nothing is added between prompt and response (data.template=hh, chatml or alpaca adds marks)"
     return line
 
 
