@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.options.schema.options import Options, opt, split_function, unread
+from rlhf_cli.options.schema.options import Names, Options, opt, split_function, unread
 
 
 @dataclass
@@ -13,7 +13,7 @@ class ToolConfig(Options):
     type: Literal["function", "python"] = opt(
         "function", "function: your own Python function; python: the built-in tool that runs the policy's code"
     )
-    path: str | None = opt(None, "function: the .py file (null = import it)")
+    path: str | None = opt(None, "function: the .py file (null = import it)", names=Names("code", function="function"))
     function: str | None = opt(None, "function: its name in the file at path, or a dotted name such as my_package.add")
     sandbox: Literal["bwrap", "none"] = opt(
         "bwrap",
@@ -34,7 +34,11 @@ class ToolConfig(Options):
 @dataclass
 class EnvironmentConfig(Options):
     tools: list[ToolConfig] = opt([], "functions that the policy may call, e.g. [{path: tools.py, function: add}]")
-    path: str | None = opt(None, "the .py file that defines environment.factory (null = import it)")
+    path: str | None = opt(
+        None,
+        "the .py file that defines environment.factory (null = import it)",
+        names=Names("code", function="factory"),
+    )
     factory: str | None = opt(
         None,
         "an environment class with reset(**row), methods that are its tools and optionally get_reward(); or a function"
@@ -44,6 +48,7 @@ class EnvironmentConfig(Options):
         None,
         "FILE.py:FUNCTION: a function of the row that runs your own agent, whose OpenAI client reaches the policy;"
         " it returns a number (the reward) or a string (the answer)",
+        names="code",
     )
     extra_prompt_tokens: int = opt(
         1024, "agent: tokens that its instructions, tool definitions and rewritten history may add to a prompt", ge=0

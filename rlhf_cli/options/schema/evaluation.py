@@ -69,7 +69,9 @@ class JudgeConfig(Options):
 
 @dataclass
 class EvaluationConfig(ResponsesConfig):
-    policies: list[str] = opt([], "runs, sweeps, model directories or Hub ids; the first is the baseline")
+    policies: list[str] = opt(
+        [], "runs, sweeps, model directories or Hub ids; the first is the baseline", names="model"
+    )
     checkpoints: bool = opt(False, "also evaluate the stored checkpoints of each training run after the first policy")
     pass_at_k: list[int] = opt([], "pass@k for these k (arXiv 2107.03374)", ge=1)
     passes_above: float = opt(0.5, "for pass_at_k, a response is correct if its reward is above this")

@@ -41,7 +41,7 @@ class ArchConfig(Options):
 
 @dataclass
 class TokenizerConfig(Options):
-    path: str | None = opt(None, "run directory, local directory or Hub id; null = the model's own")
+    path: str | None = opt(None, "run directory, local directory or Hub id; null = the model's own", names="tokenizer")
     train: Literal["none", "bpe", "word", "char"] = opt(
         "none",
         "train a tokenizer on the data (model.init=scratch): byte-level BPE, words with their spaces, or characters",
@@ -73,7 +73,7 @@ class TrainableConfig(Options):
 class ModelPlaceConfig(Options):
     """A model that exists."""
 
-    path: str | None = opt(None, "run directory, local model or adapter directory, or Hub id")
+    path: str | None = opt(None, "run directory, local model or adapter directory, or Hub id", names="model")
     revision: str | None = opt(None, "branch, tag or commit of a Hub id")
 
     def check(self) -> Iterator[Problem]:
@@ -244,10 +244,11 @@ class PolicyModelConfig(ModelConfig):
 
 @dataclass
 class MergeConfig(Options):
-    adapter: str | None = opt(None, "run directory of a LoRA run, or a directory in PEFT's layout")
+    adapter: str | None = opt(None, "run directory of a LoRA run, or a directory in PEFT's layout", names="model")
     base: str | None = opt(
         None,
         "run directory, local model directory or Hub id; null = the base named in the manifest or adapter_config.json",
+        names="model",
     )
     base_revision: str | None = opt(None, "branch, tag or commit of a Hub id")
     output_dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt(

@@ -102,6 +102,22 @@ def split_function(name: object) -> UserFunction | None:
 InputKind = Literal["model", "base", "checkpoints", "tokenizer", "data", "code", "template", "file"]
 
 
+class Names(NamedTuple):
+    """What the paths in an option name. A run records these inputs, and is outdated when one of them changes.
+
+    Attributes:
+        kind: `file` is any file or folder that no other kind describes. A function decides it from the section's
+            values. `base` and `checkpoints` follow from other inputs (runs/input_files.py).
+        splits: Of data, the section's options that may name its split; the first one that is set applies.
+        function: Of code, the section's option with a name in the file, or a dotted name if there is no path. Without
+            it, the value is FILE.py:FUNCTION.
+    """
+
+    kind: InputKind | Callable[[Mapping[str, Any]], InputKind]
+    splits: tuple[str, ...] = ()
+    function: str = ""
+
+
 class Unread(Problem):
     """An option was set although nothing would read it."""
 
@@ -151,6 +167,7 @@ def opt(
     before: Any = dataclasses.MISSING,
     affects_result: bool | Callable[[Any], object] | None = None,
     extends: bool = False,
+    names: InputKind | Names | None = None,
     **limits: float,
 ) -> Any:
     """A config option. `default` may be a value, or a list/dict (copied for each config).
@@ -161,6 +178,7 @@ def opt(
         affects_result: If not, it may change when a run resumes. A function decides this from the stage's config.
             By default, the option follows its section.
         extends: It is the length of training, so raising it extends a run.
+        names: The kind of input, if the value is the path of a file or a model that the run reads.
         limits: ge, gt, le, lt for numbers (each number of a list), checked when the config is built.
     """
     metadata = {
@@ -169,6 +187,7 @@ def opt(
         "before": default if before is dataclasses.MISSING else before,
         "affects_result": affects_result,
         "extends": extends,
+        "names": Names(names) if isinstance(names, str) else names,
     }
     if isinstance(default, list | dict):
         return dataclasses.field(default_factory=default.copy, metadata=metadata)
@@ -425,6 +444,12 @@ def fixed_choices(hint: Any) -> list[Any]:
     if typing.get_origin(hint) in UNIONS:
         return [choice for alternative in typing.get_args(hint) for choice in fixed_choices(alternative)]
     return list(typing.get_args(hint)) if typing.get_origin(hint) is Literal else []
+
+
+def names_data(field: dataclasses.Field[Any]) -> bool:
+    """Whether an option's value is a dataset, or a list of them."""
+    names = field.metadata.get("names")
+    return names is not None and names.kind == "data"
 
 
 def takes_function(hint: Any) -> bool:

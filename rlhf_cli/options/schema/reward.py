@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from rlhf_cli.errors import Problem, masked
 from rlhf_cli.options.schema import source_options
 from rlhf_cli.options.schema.data import TemplateName, template_problems
-from rlhf_cli.options.schema.options import IntOrAuto, Options, UnsetInt, distinct, opt, public, unread
+from rlhf_cli.options.schema.options import IntOrAuto, Names, Options, UnsetInt, distinct, opt, public, unread
 from rlhf_cli.options.schema.source_types import SOURCE_TYPES, SourceType, type_of
 from rlhf_cli.options.schema.where import check_where
 
@@ -34,7 +34,9 @@ BATCH_HELP = (
 class RewardSourceConfig(Options):
     type: TypeName = opt("model", "; ".join(f"{name}: {kind.summary}" for name, kind in SOURCE_TYPES.items()))
     path: str | None = opt(
-        None, "model, classifier: run directory, model directory or Hub id; function: the .py file (null = import it)"
+        None,
+        "model, classifier: run directory, model directory or Hub id; function: the .py file (null = import it)",
+        names=Names(lambda source: type_of(source).path_kind, function="function"),
     )
     revision: str | None = opt(None, "model, classifier: branch, tag or commit of a Hub id")
     name: str | None = opt(None, "name in logs and metrics; null = the type, numbered if it occurs more than once")
@@ -54,7 +56,7 @@ class RewardSourceConfig(Options):
     sees: Literal["dialogue", "response"] = opt(
         "dialogue", "model, classifier: dialogue = prompt and response; response = the response alone"
     )
-    template: TemplateName = opt("auto", "model, classifier: chat template; see data.template")
+    template: TemplateName = opt("auto", "model, classifier: chat template; see data.template", names="template")
     append_eos: bool | None = opt(
         None,
         "model, classifier: for plain text, true = append EOS and read the score there; false = use the tokens of"
@@ -89,6 +91,7 @@ class RewardSourceConfig(Options):
     tokenizer: str | None = opt(
         None,
         "function, http: the model whose tokenizer gives completion_ids and chat template for responses from a file",
+        names="tokenizer",
     )
     responses_per_call: int | None = opt(
         None,

@@ -131,7 +131,7 @@ class TrainConfig(ParallelConfig):
 @dataclass
 class TaxConfig(Options):
     tax_path: str | list[str] | None = opt(
-        None, "held-out text in an SFT format; the change in its loss is reported as the alignment tax"
+        None, "held-out text in an SFT format; the change in its loss is reported as the alignment tax", names="data"
     )
     tax_rows: int = opt(256, "number of rows of eval.tax_path to use", ge=1)
 

@@ -28,7 +28,9 @@ class DistillMethodConfig(Options):
     """Generalized knowledge distillation (arXiv 2306.13649)."""
 
     teacher: str | None = opt(
-        None, "the model to imitate, with the student's vocabulary: run directory, local directory or Hub ID"
+        None,
+        "the model to imitate, with the student's vocabulary: run directory, local directory or Hub ID",
+        names="model",
     )
     divergence: Literal["reverse_kl", "forward_kl", "jsd"] = opt(
         "reverse_kl",

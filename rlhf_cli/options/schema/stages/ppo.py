@@ -175,6 +175,7 @@ class PpoMethodConfig(RlMethodConfig):
     critic: str = opt(
         "auto",
         "initial critic: reward (the first reward model), policy, or a path",
+        names="model",
     )
     critic_lr: float | None = opt(None, "peak learning rate of the critic; null = automatic", gt=0)
     importance_cap: float | None = opt(
@@ -223,6 +224,7 @@ class PpoMethodConfig(RlMethodConfig):
         None,
         "a finished run to branch from: its model/, critic, reference, place in the prompts and the options that you"
         " do not set, with a new optimizer and learning rate schedule; ppo.num_iterations counts the new iterations",
+        names="model",
     )
     ptx: PtxConfig = section(PtxConfig, "language-model loss on pretraining data (PPO-ptx)")
 

@@ -25,7 +25,7 @@ class RlMethodConfig(Options):
         " adapters on one frozen base (arXiv 2309.00754)",
     )
     ref: str | None = opt(
-        None, "reference model for the KL: run directory, local directory or Hub ID; null = model.path"
+        None, "reference model for the KL: run directory, local directory or Hub ID; null = model.path", names="model"
     )
     kl_samples: int | Literal["legacy"] | None = opt(
         None,
