@@ -21,10 +21,9 @@ from typing import Any
 from rlhf_cli.api.functions import as_source
 from rlhf_cli.api.rows import DIGEST_LENGTH, is_rows, write_rows
 from rlhf_cli.common.files import write_text
-from rlhf_cli.config.checks import DATA_KEYS
 from rlhf_cli.errors import ConfigError, Problem, require_local
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.options.schema.options import item_class, split_function, takes_function
+from rlhf_cli.options.schema.options import item_class, names_data, split_function, takes_function
 from rlhf_cli.runs.directory import default_run_dir
 from rlhf_cli.runs.stored_run import StoredRun
 
@@ -94,7 +93,7 @@ class Inputs:
         for field in dataclasses.fields(section):
             key = f"{prefix}{field.name}"
             value = getattr(section, field.name)
-            if key in DATA_KEYS:
+            if names_data(field):
                 values[field.name] = self._data(value, key)
             elif callable(value) and takes_function(field.type):
                 self._add_function(key, value, partial(_set_option, section, field.name))

@@ -22,7 +22,7 @@ from rlhf_cli.node.llama_cpp import missing_tools
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.block import repeated_values
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
-from rlhf_cli.options.schema.options import AUTO, Unset, known_length
+from rlhf_cli.options.schema.options import AUTO, Unset, known_length, names_data
 from rlhf_cli.options.schema.reward import RlRewardConfig
 from rlhf_cli.runs.checkpoint_models import prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.runs.stored_run import StoredRun
@@ -32,7 +32,6 @@ from rlhf_cli.store.judgements import has_judgements
 from rlhf_cli.store.layout import is_checkpoint, is_run
 from rlhf_cli.store.policies import checkpoints_of
 
-DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
 CONTINUE_FROM = "ppo.continue_from"
 BOUND_TO_PARENT = ("model.path", "model.revision", "model.trainable.", "model.train_vision", "lora.", "ppo.sharing")
 
@@ -138,8 +137,8 @@ def section_of(config: schema.StageConfig, kind: type[Section]) -> Section | Non
 def _check_data(problems: Problems, config: schema.StageConfig, options: dict[str, Any]) -> None:
     if config.READS_SAMPLES and config.run_dir and has_judgements(Path(config.run_dir).expanduser()):
         return  # it has its own copy of the responses
-    for key in DATA_KEYS:
-        for path in paths_of(options.get(key)):
+    for key, field in schema.STAGES[config.stage].options.items():
+        for path in paths_of(options.get(key)) if names_data(field) else ():
             if is_within(path, problems.pending):
                 continue
             if config.READS_SAMPLES and is_run(Path(path)):

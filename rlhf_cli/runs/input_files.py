@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.files import Stamps, stamp_files
@@ -15,20 +16,15 @@ from rlhf_cli.data.read.sources import local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten, split_function
 from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS
+from rlhf_cli.options.schema.options import InputKind, Names, item_class, known_keys
 from rlhf_cli.store.artifacts import TOKENIZER_FILES, find, model_differs
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint, model_files
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import RERUN, read_manifest
 
-Kind = Literal["model", "base", "checkpoints", "tokenizer", "data", "code", "template"]
 MODEL_KINDS = ("model", "base", "checkpoints", "tokenizer")
-# Each option that names data, and those that may name its split; the first one that is set applies.
-DATA_OPTIONS = {
-    "data.path": ("data.split",),
-    "data.eval_path": ("data.eval_split", "data.split"),
-    "eval.tax_path": (),
-    "ppo.ptx.data.path": ("ppo.ptx.data.split",),
-}
+# The order of inputs in a manifest, which enters the keys of stored results. "reward" is those of the reward sources.
+ORDER = ("model", "checkpoints", "tokenizer", "data", "reward", "template", "code", "file")
 TOKENIZER_PATTERNS = (*TOKENIZER_FILES, "merges.txt", "*.jinja")
 IMPORTED = " (imports "  # follows the option of a Python file in that of a module which it imports
 
@@ -43,7 +39,7 @@ class Input(NamedTuple):
     """
 
     option: str
-    kind: Kind
+    kind: InputKind
     path: str
     split: str = ""
 
@@ -87,13 +83,61 @@ def named_inputs(config: Mapping[str, Any]) -> list[Input]:
     return found
 
 
-def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
-    """Yield the inputs of a flattened config in the manifest's order. An unset option may give an empty path."""
-    yield from _model_inputs(settings)
-    yield from _data_inputs(settings)
-    yield from _reward_inputs(settings)
-    yield from _template_inputs(settings)
-    yield from _code_inputs(settings)
+def _named(settings: Mapping[str, Any]) -> list[Input]:
+    """The inputs of a flattened config in the manifest's order. An unset option may give an empty path."""
+    stage = STAGES[settings["stage"]]
+    keywords = {(model.option, word) for model in stage.model_inputs for word in model.keywords}
+    found: list[Input] = []
+    for key, value in stage.custom_functions(settings).items():
+        if function := split_function(value):
+            found += _code(key, function.file)
+    found += [named for named in _declared(stage.config, settings) if (named.option, named.path) not in keywords]
+    if settings.get("evaluate.checkpoints"):
+        for key, path in list(_paths(settings, "evaluate.policies"))[1:]:
+            found.append(Input(f"{key} (checkpoints)", "checkpoints", str(Path(path, "checkpoints"))))
+    if settings.get("data.eval_split") and not settings.get("data.eval_path"):
+        for key, path in _paths(settings, "data.path"):
+            found.append(Input(f"data.eval_split of {key}", "data", path, settings["data.eval_split"]))
+    return sorted(found, key=_position)
+
+
+def _position(named: Input) -> int:
+    is_reward = named.option.startswith("reward.sources") and named.kind != "template"
+    return ORDER.index("reward" if is_reward else named.kind)
+
+
+def _declared(cls: type, settings: Mapping[str, Any], prefix: str = "") -> Iterator[Input]:
+    """Yield the inputs of the options that declare `names`, also within lists of sections."""
+    for option, names in _naming_options(cls).items():
+        if isinstance(names, Names):
+            yield from (named._replace(option=prefix + named.option) for named in _inputs_of(option, names, settings))
+        else:
+            for number, section in enumerate(settings.get(option) or []):
+                yield from _declared(names, section, f"{prefix}{option}[{number}].")
+
+
+@cache
+def _naming_options(cls: type) -> dict[str, Names | type]:
+    """The `names` of options by their key, followed by the class of each list of sections that has some."""
+    options = known_keys(cls)
+    named = {key: field.metadata["names"] for key, field in options.items() if field.metadata["names"]}
+    items = {key: item_class(field.type) for key, field in options.items()}
+    return named | {key: item for key, item in items.items() if item and _naming_options(item)}
+
+
+def _inputs_of(option: str, names: Names, settings: Mapping[str, Any]) -> Iterator[Input]:
+    prefix = option[: option.rfind(".") + 1]
+    section = {key.removeprefix(prefix): value for key, value in settings.items() if key.startswith(prefix)}
+    kind = names.kind(section) if callable(names.kind) else names.kind
+    value = settings.get(option)
+    if kind == "code" and names.function:
+        yield from _code(option, value, section.get(names.function))
+    elif kind == "code":
+        if function := split_function(value):
+            yield from _code(option, function.file)
+    elif kind != "template" or str(value).endswith(TEMPLATE_EXTENSIONS):
+        split = next(filter(None, map(section.get, names.splits)), "train") if kind == "data" else ""
+        yield from (Input(key, kind, path, split) for key, path in _paths(settings, option))
 
 
 def _paths(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, str]]:
@@ -102,64 +146,6 @@ def _paths(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, str]
     for number, path in enumerate(paths_of(value)):
         key = f"{option}[{number}]" if isinstance(value, list) else option
         yield key, path
-
-
-def _sections(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the key and the options of each section in a list."""
-    for number, section in enumerate(settings.get(option) or []):
-        yield f"{option}[{number}]", section
-
-
-def _model_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
-    keywords = {model.option: model.keywords for model in STAGES[settings["stage"]].model_inputs}
-    for option in ("model.path", "merge.adapter", "merge.base", *keywords):
-        for key, path in _paths(settings, option):
-            if path not in keywords.get(option, ()):
-                yield Input(key, "model", path)
-    if settings.get("evaluate.checkpoints"):
-        for key, path in list(_paths(settings, "evaluate.policies"))[1:]:
-            yield Input(f"{key} (checkpoints)", "checkpoints", str(Path(path, "checkpoints")))
-    yield Input("model.tokenizer.path", "tokenizer", settings.get("model.tokenizer.path") or "")
-
-
-def _data_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
-    for option, split_options in DATA_OPTIONS.items():
-        split = next(filter(None, map(settings.get, split_options)), "train")
-        for key, path in _paths(settings, option):
-            yield Input(key, "data", path, split)
-    if settings.get("data.eval_split") and not settings.get("data.eval_path"):
-        for key, path in _paths(settings, "data.path"):
-            yield Input(f"data.eval_split of {key}", "data", path, settings["data.eval_split"])
-
-
-def _reward_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
-    for key, source in _sections(settings, "reward.sources"):
-        if source.get("type") == "function":
-            yield from _code(f"{key}.path", source.get("path"), source.get("function"))
-        else:
-            yield Input(f"{key}.path", "model", source.get("path") or "")
-        yield Input(f"{key}.tokenizer", "tokenizer", source.get("tokenizer") or "")
-
-
-def _template_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
-    templates = {key: value for key, value in settings.items() if key.endswith(".template")}
-    for key, source in _sections(settings, "reward.sources"):
-        templates[f"{key}.template"] = source.get("template")
-    for key, value in templates.items():
-        if str(value).endswith(TEMPLATE_EXTENSIONS):
-            yield Input(key, "template", value)
-
-
-def _code_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
-    """Yield the Python files of the stage's custom functions and of its environment."""
-    for key, value in STAGES[settings["stage"]].custom_functions(settings).items():
-        if function := split_function(value):
-            yield from _code(key, function.file)
-    if agent := split_function(settings.get("environment.agent")):
-        yield from _code("environment.agent", agent.file)
-    yield from _code("environment.path", settings.get("environment.path"), settings.get("environment.factory"))
-    for key, tool in _sections(settings, "environment.tools"):
-        yield from _code(f"{key}.path", tool.get("path"), tool.get("function"))
 
 
 def _code(option: str, path: str | None, function: str | None = None) -> Iterator[Input]:
@@ -186,6 +172,8 @@ def files_of(named: Input) -> dict[str, Path]:
         return files
     if place.is_file():
         return {place.name: place}
+    if named.kind == "file":
+        return {str(path.relative_to(place)): path for path in sorted(place.rglob("*")) if path.is_file()}
     if named.kind != "data":
         return {}
     if is_saved_dataset(place):  # `datasets` adds cache-*.arrow to it
@@ -213,7 +201,7 @@ def current_stamps(named: Input, known: Stamps) -> Stamps:
     return stamp_files(files_of(named), known, of_run or {})
 
 
-def differs(kind: Kind, before: Stamps, now: Stamps) -> bool:
+def differs(kind: InputKind, before: Stamps, now: Stamps) -> bool:
     """Whether an input has other content. Deleting it, or some of a model's files, is no change."""
     if not now:
         return False

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.options.schema.options import FloatOrAuto, Length, Options, Unset, UnsetFloat, opt, section, unread
+from rlhf_cli.options.schema.options import FloatOrAuto, Length, Names, Options, Unset, UnsetFloat, opt, section, unread
 
 # The most that "auto" allows, if the model's context length permits it.
 MAX_SEQUENCE_LENGTH = 8192
@@ -50,7 +50,9 @@ class FilterConfig(Options):
 
 @dataclass
 class SourceConfig(Options):
-    path: str | list[str] | None = opt(None, "file, directory, glob or Hub dataset, or a list of these")
+    path: str | list[str] | None = opt(
+        None, "file, directory, glob or Hub dataset, or a list of these", names=Names("data", splits=("split",))
+    )
     split: str = opt(
         "train", "split of a Hub dataset or of a local copy, e.g. train_sft or train[:10%]; [100:200] also slices files"
     )
@@ -103,6 +105,7 @@ class TemplatedSourceConfig(SourceConfig):
     template: TemplateName = opt(
         "auto",
         "chat template: a built-in name, tokenizer, or a .jinja file",
+        names="template",
     )
     system_prompt: str | None = opt(
         None,
@@ -134,7 +137,9 @@ class LearningSourceConfig(TemplatedSourceConfig):
     hold_out_per_path: bool = opt(
         True, "hold out from each entry of a list in path, in whole prompts; false = from all together", before=False
     )
-    eval_path: str | list[str] | None = opt(None, "separate evaluation data, given like path")
+    eval_path: str | list[str] | None = opt(
+        None, "separate evaluation data, given like path", names=Names("data", splits=("eval_split", "split"))
+    )
     eval_split: str | None = opt(None, "split to evaluate on, of eval_path if given, else of path; null = data.split")
 
     def check(self) -> Iterator[Problem]:
@@ -271,7 +276,7 @@ class PtxDataConfig(TextDataConfig):
 @dataclass
 class PreferenceDataConfig(TrainingSourceConfig):
     format: Literal["auto", "paired", "ranked", "hh"] = opt(
-        "auto", "pairs (paired, or hh for Anthropic's layout) or rankings; auto = detect it from the column names"
+        "auto", "pairs (paired, or hh for transcripts) or rankings; auto = detect it from the column names"
     )
     overlong: Literal["drop", "truncate"] = opt(
         "drop", "drop a row that has a sequence over max_length, or truncate it from the right; only rm keeps its EOS"
@@ -282,8 +287,7 @@ class PreferenceDataConfig(TrainingSourceConfig):
 class ComparisonDataConfig(PreferenceDataConfig):
     format: Literal["auto", "paired", "ranked", "labelled", "hh"] = opt(  # type: ignore[assignment]  # one more
         "auto",
-        "pairs (paired, or hh for Anthropic's layout), rankings or labelled texts; auto = detect it from the column"
-        " names",
+        "pairs (paired, or hh for transcripts), rankings or labelled texts; auto = detect it from the column names",
     )
     validation_split_percentage: FloatOrAuto = opt(
         UnsetFloat(0.0),
