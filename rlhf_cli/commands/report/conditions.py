@@ -23,6 +23,7 @@ SAMPLING = (
     "generation.stop",
     "generation.min_new_tokens",
     "data.template",
+    "data.system_prompt",
     "environment.factory",
     "environment.tools",
 )

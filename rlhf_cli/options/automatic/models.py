@@ -38,8 +38,8 @@ def restate_template(inputs: Inputs) -> ChosenValues:
         return ChosenValues({"data.template": name}, "the model has no chat template, or is trained without one")
     if name in ("tokenizer", "file"):  # a run saves a template from a file in its tokenizer
         return ChosenValues({"data.template": "tokenizer"}, "the model's own template")
-    if name == "chatml":
-        return ChosenValues({"data.template": name}, "the model was trained with it, or has no template for messages")
+    if name in ("chatml", "transcript", "hh"):
+        return ChosenValues({"data.template": name}, "the model was trained with it, or has no template for turns")
     return ChosenValues({"data.template": name}, "the model was trained with it")
 
 
@@ -67,7 +67,7 @@ CHAT_TEMPLATE = AutomaticRule(
     "template",
     TrainingStageConfig,
     Phase.DATA,
-    {"data.template": "that of the model's run, else the tokenizer's, else chatml for messages (sft, rm), else none"},
+    {"data.template": "that of the model's run, else the tokenizer's, else one that marks the data's turns, else none"},
     reads=(TEMPLATE,),
     choose=restate_template,
     stored_in=None,

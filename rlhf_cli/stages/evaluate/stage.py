@@ -30,6 +30,7 @@ from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import restore_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
+from rlhf_cli.data.render.templates import describe as describe_template
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.environment.dry_run import try_episode
@@ -246,7 +247,7 @@ def prepare_generation(run: Run[EvaluateConfig], candidates: Sequence[Candidate]
     first = candidates[0]
     processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
     sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say, processors=processors))
-    policy = PolicyLoader(first.model, config.data.template, sampling, run.ranks, first.questions.has_images)
+    policy = PolicyLoader(first.model, config.data, sampling, run.ranks, first.questions.has_images)
     sampling = measure_responses(run, policy, first.questions, sampling)
     policy.release()
     for each in candidates:
@@ -264,8 +265,8 @@ def generate_all(
     own: dict[str, np.ndarray] = {}
     for candidate in [*candidates[1:], first]:
         questions = candidate.questions
-        run.say(f"policy {candidate.name}, template {questions.format.template.name}")
-        policy = PolicyLoader(candidate.model, config.data.template, sampling, run.ranks, questions.has_images)
+        run.say(f"policy {candidate.name}, template {describe_template(questions.format.template)}")
+        policy = PolicyLoader(candidate.model, config.data, sampling, run.ranks, questions.has_images)
         with kept_with(candidate.folder):
             generate_responses(run, policy, questions, sampling, candidate.folder)
         candidate.set_samples(read_samples(candidate.folder, questions.prompts, per_prompt))
