@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_object, read_rows, read_yaml
+from rlhf_cli.data.render.builtin_templates import KEEPS_TRANSCRIPTS
 from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
 from rlhf_cli.data.render.templates import TEMPLATES, resolve_template
 from rlhf_cli.data.trained_format import MOSTLY, TRAINED_ON, Format, rendered_fraction, turn_marks
@@ -38,7 +39,8 @@ def with_trained_format(found: Artifact, tokenizer: Any) -> Artifact:
 def _with_adapter_data(found: Artifact) -> Artifact:
     """Before 0.10.0, a merge without a template did not record which conversations its adapter had read."""
     manifest = found.manifest
-    if manifest.get("template") != "none" or manifest.get("data") or "parents" not in manifest:
+    keeps_transcripts = (manifest.get("template_options") or {}).get(KEEPS_TRANSCRIPTS)
+    if not keeps_transcripts or manifest.get("data") or "parents" not in manifest:
         return found
     with suppress(RlhfError, OSError):  # the adapter is gone
         if adapter := _earlier_head(Path(found.path).resolve().parent, manifest):
