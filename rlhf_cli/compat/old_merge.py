@@ -1,33 +1,60 @@
-"""Where a command meant something else up to 0.8.0.
-
-LoRA's options did not turn it on, a stage's preset was merged with the earlier one, a stage's arguments did not
-always win, and a list's entries took their omitted options from the stored run. config/ asks `has_old_meaning`.
-"""
+"""The rules by which earlier releases merged the layers of a command, for their runs and for `defaults_of`."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rlhf_cli.compat.old_defaults import BY_RELEASE
 from rlhf_cli.compat.release import started_before
-from rlhf_cli.errors import ModelError
+from rlhf_cli.errors import ModelError, Problem
+from rlhf_cli.options.schema import flatten, public
 from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.upgrade import is_list_of_sections
 
-RELEASES = ("0.5.0", "0.6.0", "0.7.0", "0.8.0")
 SOURCES = "reward.sources"
 LISTS = (SOURCES, "reward.rules", "environment.tools")
 
 
-def has_old_meaning(defaults_of: str | None, resumed: Path | None) -> bool:
-    """Return whether a command names the defaults of such a release, or resumes one of its runs."""
-    with suppress(ModelError):  # a corrupt manifest
-        return defaults_of in RELEASES or (resumed is not None and started_before(resumed, "0.9.0"))
-    return False
+class MergeRules(NamedTuple):
+    """The defaults are those of this release.
+
+    Attributes:
+        by_position: LoRA's options override an earlier switch, a Hydra override stands at the position of its file, a
+            null for a section is rejected, and `${lora.enabled}` has its final value.
+        is_layered: LoRA's options turn it on, a stage's preset replaces the earlier one, a stage's arguments always
+            win, and a list's entries take no omitted options from the stored run.
+    """
+
+    by_position: bool = True
+    is_layered: bool = True
+
+
+CURRENT = MergeRules()
+RULES_0_9 = MergeRules(by_position=False)
+RULES_0_8 = RULES_0_9._replace(is_layered=False)
+RULES = {"0.9.0": RULES_0_9, "0.8.0": RULES_0_8, "0.7.0": RULES_0_8, "0.6.0": RULES_0_8, "0.5.0": RULES_0_8}
+
+
+def merge_rules(defaults_of: str | None, resumed: Path | None = None) -> MergeRules:
+    """Return the rules of the release that a command names or that started its run, whichever is older."""
+    named = RULES.get(str(defaults_of), CURRENT)
+    if resumed and _predates(resumed, "0.9.0"):
+        return RULES_0_8
+    return RULES_0_9 if resumed and named == CURRENT and _predates(resumed, "0.10.0") else named
+
+
+def kept_meaning(run_dir: Path, old: Mapping[str, Any], current: Mapping[str, Any]) -> list[Problem]:
+    """Return a warning if a command gives other values by the rules of its run's release than by today's."""
+    later = dict(flatten(public(current)))
+    kept = {key: value for key, value in flatten(public(old)) if key != "run_dir" and later.get(key) != value}
+    settings = ", ".join(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in kept.items())
+    advice = "to apply the later setting, use another run_dir"
+    return [Problem(str(run_dir), f"keeps {settings}, by the precedence of its release; {advice}")] if kept else []
 
 
 def with_old_entries(
@@ -41,8 +68,9 @@ def with_old_entries(
         own: The nested values that the user wrote.
         is_branch: `run_dir` is the parent of a new run.
     """
-    took_stored = values["resume"] != "redo" or option_in(stored, "ppo.continue_from") or _lacks_record(run_dir)
-    keeps_all = not is_branch and took_stored and has_old_meaning(None, run_dir)
+    # Releases before 0.5.0 did not record which options were set, so resume=redo keeps the omitted ones.
+    took_stored = values["resume"] != "redo" or option_in(stored, "ppo.continue_from") or _predates(run_dir, "0.5.0")
+    keeps_all = not is_branch and took_stored and _predates(run_dir, "0.9.0")
     release = BY_RELEASE.get(stored["defaults_of"])
     for key in LISTS:
         typed = option_in(own, key)
@@ -58,6 +86,7 @@ def with_old_entries(
     return values
 
 
-def _lacks_record(run_dir: Path) -> bool:
-    """Releases before 0.5.0 did not record which options were set, so resume=redo keeps the omitted ones."""
-    return has_old_meaning(None, run_dir) and started_before(run_dir, "0.5.0")
+def _predates(run_dir: Path, release: str) -> bool:
+    with suppress(ModelError):  # a corrupt manifest
+        return started_before(run_dir, release)
+    return False

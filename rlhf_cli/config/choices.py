@@ -20,9 +20,10 @@ from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES, Chosen
 from rlhf_cli.options.automatic.table import composed_inputs
-from rlhf_cli.options.schema import STAGES, StageInfo, flatten
+from rlhf_cli.options.schema import StageInfo, flatten
 from rlhf_cli.options.schema.edits import option_in, overlap
 from rlhf_cli.options.schema.options import is_unset
+from rlhf_cli.options.schema.upgrade import contains
 
 CHOICES_VERSION = 1
 # Groups that only decide how the work is laid out on the hardware.
@@ -33,19 +34,17 @@ MAX_RECIPE_EDITS = 2  # so many differing values never make a recipe another one
 class Origin(NamedTuple):
     """Where the values of a composed config came from.
 
-    command: the stage as typed (`grpo` and `ppo` share a schema); recipe: the shipped recipe, if one was named;
-    groups: the group choices that the user named; typed_groups: those of the command line; file_arguments: the keys of
-    the arguments that name the user's files; time: that of `${now:...}`, if a value has it; line: the command for a
-    shell, without secrets; repeated: the run whose config.yaml is its conf=; chosen: the automatic values that the
-    config has already; deepspeed_file: the JSON file that takes the place of that group; run_dir_time: the patterns
-    of `${now:...}` in `run_dir`; copied: the run whose values a program has taken to another directory;
-    words: those of `line`, or of the chain that the stage is part of.
+    recipe: the shipped recipe, if one was named; groups: the group choices that the user named; typed_groups: those of
+    the command line; file_arguments: the keys of the arguments that name the user's files; time: that of `${now:...}`,
+    if a value has it; line: the command for a shell, without secrets; repeated: the run whose config.yaml is its conf=;
+    chosen: the automatic values that the config has already; deepspeed_file: the JSON file that takes the place of that
+    group; run_dir_time: the patterns of `${now:...}` in `run_dir`; copied: the run whose values a program has taken to
+    another directory; words: those of `line`, or of the chain that the stage is part of.
     """
 
-    command: str
     merged: Merged
-    recipe: str | None
-    groups: dict[str, str]
+    recipe: str | None = None
+    groups: dict[str, str] = {}
     typed_groups: Collection[str] = ()
     file_arguments: Collection[str] = ()
     time: datetime | None = None
@@ -61,11 +60,12 @@ class Origin(NamedTuple):
 def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
     """Remember the recipe and groups of a run, to tell a changed recipe file from the choice of another recipe."""
     merged = origin.merged
-    given = merged.options_in(Source.REPEATED, *USER)
-    last = {"last_command": {"stage": origin.command, "words": origin.words} if origin.words else None}
+    given = merged.options_from(Source.REPEATED, *USER)
+    given |= {key for key in merged.stage.options if contains(merged.own_values, key.split("."))}  # such as ~KEY
+    last = {"last_command": {"stage": merged.stage.name, "words": origin.words} if origin.words else None}
     if is_new:
-        choices = {"command": origin.command, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
-        fixed = (composed_inputs(merged.stage.stage) & merged.stage.options.keys()) - merged.options_in(Source.RULE)
+        choices = {"command": merged.stage.name, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
+        fixed = (composed_inputs(merged.stage.stage) & merged.stage.options.keys()) - merged.options_from(Source.RULE)
         automatic = origin.chosen and origin.chosen.to_json() | {"set_options": sorted(fixed)}
         rest = {"given": sorted(given), "time": origin.time and origin.time.isoformat(), "automatic": automatic}
         typed = [key for key, layer in merged.winners.items() if layer.source is Source.ARGUMENT]
@@ -97,7 +97,7 @@ def _names_same_files(origin: Origin, recorded: Mapping[str, Any]) -> bool:
     if files is None or not {*files["arguments"]} <= {*origin.file_arguments}:
         return False
     inputs = required_options(origin.merged.stage).intersection(files["keys"])
-    return not inputs or bool(inputs & origin.merged.options_in(*USER))
+    return not inputs or bool(inputs & origin.merged.options_from(*USER))
 
 
 def required_options(stage: StageInfo) -> set[str]:
@@ -157,12 +157,13 @@ def newly_chosen(
         is_complete: The command names all that the user wants, so leaving out an earlier choice or option is a change.
         is_branch: Nothing compares the result with the run, so no option that the user left out may count as set.
     """
-    stage = STAGES[origin.command]
+    stage = origin.merged.stage
     given_before = []
     if recorded := _read_choices(run_dir):
         is_other_recipe = _names_other_recipe(origin, recorded, is_complete, is_branch)
         before = recorded["groups"]
-        groups = _changed_groups(before, origin.groups, is_complete)
+        compared = {*origin.groups, *before} if is_complete else origin.groups
+        groups = [group for group in compared if before.get(group) != origin.groups.get(group)]
         # What one of the user's own files has set is unset by the choice of another file.
         left_own_file = any(before[group] not in options(group, stage) for group in groups if group in before)
         if is_complete or (left_own_file and not is_branch):
@@ -170,7 +171,7 @@ def newly_chosen(
     else:
         is_other_recipe, groups = _evident_changes(stage, origin, stored)
     if is_other_recipe and is_branch:
-        wrong = f"{run_dir} was not started with the recipe {origin.recipe} of `rlhf {origin.command}`"
+        wrong = f"{run_dir} was not started with the recipe {origin.recipe} of `rlhf {stage.name}`"
         raise ConfigError(Problem("conf", f"{wrong}. A branch takes that run's settings; set only those that differ"))
     return set(stage.options) if is_other_recipe else _options_of(stage, given_before, groups)
 
@@ -179,17 +180,11 @@ def _names_other_recipe(origin: Origin, recorded: Mapping[str, Any], is_complete
     """Return whether a command chooses another recipe or algorithm than the one in choices.json."""
     # `rlhf ppo` and `rlhf grpo` choose an algorithm only in a command that could start a run on its own.
     stands_alone = bool(origin.recipe) or (origin.merged.source("model.path") >= Source.REPEATED and not is_branch)
-    if stands_alone and origin.command != recorded["command"]:
+    if stands_alone and origin.merged.stage.name != recorded["command"]:
         return True
     if origin.recipe is None and not is_complete:
         return False
     return origin.recipe != recorded["recipe"]
-
-
-def _changed_groups(before: Mapping[str, str], now: Mapping[str, str], is_complete: bool) -> list[str]:
-    """Return the groups whose choice differs. An omitted group counts only in a complete command."""
-    compared = {*now, *before} if is_complete else now
-    return [group for group in compared if before.get(group) != now.get(group)]
 
 
 def _options_of(stage: StageInfo, keys: Collection[str], groups: Collection[str]) -> set[str]:

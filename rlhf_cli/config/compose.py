@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.old_merge import has_old_meaning
+from rlhf_cli.compat.old_merge import CURRENT, MergeRules, kept_meaning, merge_rules
 from rlhf_cli.compat.recipe_lag import without_recipe_lag
 from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.config import automatic
@@ -128,12 +128,19 @@ def compose_stage(
     now = now or datetime.now()
     request = read_request(stage, words, chain)
     draft = merge_with_defaults(stage, request, now)
+    if (named := merge_rules(draft.origin.merged.values["defaults_of"])) != CURRENT:
+        request = read_request(stage, words, chain, named)
+        draft = merge_with_defaults(stage, request, now)
     config = draft.origin.merged.checked[0]
     resumed = resumed_run(config, run_dir) if resumes else stored_run
-    is_old = _is_old(config, resumed)
-    if is_old or (resumed and draft.origin.time):
-        started = started_at(resumed) if resumed else None
-        draft = merge_with_defaults(stage, read_request(stage, words, chain, is_old), started or now)
+    rules = _merge_rules(config, resumed)
+    kept = []
+    if resumed and (rules != named or draft.origin.time):
+        started = started_at(resumed) or now
+        current = merge_with_defaults(stage, request, started)
+        draft = merge_with_defaults(stage, read_request(stage, words, chain, rules), started)
+        kept = [problem for problem in current.problems if problem not in draft.problems]
+        kept += kept_meaning(resumed, draft.origin.merged.values, current.origin.merged.values)
     if draft.origin.merged.values["run_dir"] != config.run_dir:  # it keeps today's time
         merged = draft.origin.merged.with_options({"run_dir": config.run_dir})
         draft = draft._replace(origin=draft.origin._replace(merged=merged))
@@ -144,7 +151,7 @@ def compose_stage(
         raise ConfigError([*draft.problems, *error.problems]) from None
     if not draft.is_readable:
         raise ConfigError(composed.problems)
-    return composed._replace(recipe=request.name)
+    return composed._replace(recipe=request.name, unread=[*kept, *composed.unread])
 
 
 def with_named_runs(draft: Draft) -> Draft:
@@ -163,8 +170,9 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
     requested = draft.origin.merged
     parent = continued_run(requested.checked[0])
     is_branch = bool(option_in(requested.values, "ppo.continue_from"))  # which trains the same weights as its parent
-    is_lenient = draft.is_lenient or is_branch or _is_old(requested.checked[0], resumed)
-    merged, notes = (requested, []) if is_lenient else with_lora_on(draft.origin)
+    rules = _merge_rules(requested.checked[0], resumed)
+    is_lenient = draft.is_lenient or is_branch or not rules.is_layered
+    merged, notes = (requested, []) if is_lenient else with_lora_on(requested, rules)
     without_lag = without_recipe_lag(merged.values, merged.own_values)
     origin = draft.origin._replace(merged=merged.with_options(merged.differences(without_lag), Source.SHIPPED))
     of_runs: list[str] = []
@@ -179,7 +187,7 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
         origin = origin._replace(merged=merged, chosen=chosen)
     merged = origin.merged
     config, _, unmet = merged.checked
-    errors, unread = unread_options(origin, is_lenient)
+    errors, unread = unread_options(merged, rules, is_lenient)
     if not (resumed or parent):
         errors += unread_normalize(config, origin)
     problems = [*draft.problems, *_value_problems(requested, merged), *_as_shown(requested, errors)]
@@ -215,14 +223,15 @@ def _with_rules(origin: Origin, parent: Path | None, resumed: Path | None) -> tu
         if changed := {key: differences[key] for key in composed_options(merged.stage.stage) if key in differences}:
             notes.append(f"{parent}: the branch has other automatic values: {as_arguments(changed)}")
         values = reset_unread(merged.stage.config, merged.values, merged.own_values)
-        merged = merged.with_options(merged.differences(values), Source.INHERITED)
+        merged = merged.with_options(merged.differences(values))
     return origin._replace(merged=merged, chosen=chosen), notes
 
 
 def _value_problems(requested: Merged, merged: Merged) -> list[Problem]:
     """Return the problems with unknown keys and with single values, of the command and then of a stored run."""
     stage = merged.stage
-    given = {key: as_text(value) for layer in requested.layers if layer.is_own for key, value in layer.spelled.items()}
+    written = [layer.spelled for layer in requested.layers if not layer.is_deletion]
+    given = {key: as_text(value) for spelled in written for key, value in spelled.items()}
     problems = [Problem(key, f"{message}; give the list first") for key, message in merged.unplaced.items()]
     for key, message in unknown_options(requested.spelling, split_unknown(stage.config, requested.raw)[1]):
         if f"${{{key}}}" in str(given):
@@ -247,10 +256,9 @@ def _as_shown(merged: Merged, problems: list[Problem]) -> list[Problem]:
     return merged.spelling.applied(placed)
 
 
-def _is_old(config: Any, resumed: Path | None) -> bool:
-    """Return whether a command has its meaning of 0.8.0. An omitted `defaults_of` keeps its stored value."""
+def _merge_rules(config: Any, resumed: Path | None) -> MergeRules:
     stored = StoredRun.open(resumed).config["defaults_of"] if resumed else None
-    return has_old_meaning(config.defaults_of or stored, resumed)
+    return merge_rules(config.defaults_of or stored, resumed)
 
 
 def continued_run(config: Any) -> Path | None:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_settings import Translation, translate
 from rlhf_cli.config.interpolation import resolve
 from rlhf_cli.config.layers import Layer, Source, is_same
+from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.search_path import ConfigFile
 from rlhf_cli.data.rows import is_too_deep
 from rlhf_cli.errors import ConfigError, Problem
@@ -36,13 +38,10 @@ class Expanded(NamedTuple):
     ignored: tuple[str, ...] = ()
 
 
-def expand_file(
-    stage: StageInfo, layers: list[Layer], own_groups: Collection[str], hydra: Mapping[str, str]
-) -> Expanded:
+def expand_file(stage: StageInfo, layers: list[Layer], hydra: Mapping[str, str]) -> Expanded:
     """Read the last DeepSpeed file that a request names. Like a choice of the group, it replaces earlier ones.
 
     Args:
-        own_groups: The groups whose choice the user named.
         hydra: The values of `${hydra:KEY}`.
 
     Raises:
@@ -64,7 +63,8 @@ def expand_file(
     # With its folder, a file named deepspeed.json cannot be mistaken for the option in a message.
     file = ConfigFile(Path(name).expanduser().absolute())
     translation = _read(file.path)
-    own = _own_values([*earlier, *later], own_groups)
+    chosen = [layer for layer in [*earlier, *later] if layer.position]
+    own = {key: "(deleted)" if layer.is_deletion else value for layer in chosen for key, value in flatten(layer.values)}
     _drop_unused_options(stage, translation, own)
     _note_overridden_settings(translation, own)
     options = {"deepspeed.name": DeepspeedConfig.FILE, OPTION: translation.json}
@@ -98,7 +98,7 @@ def _own_settings(layers: list[Layer]) -> Iterator[Layer]:
     """Yield the user's mappings under `deepspeed.json`, other than in a choice of the group."""
     for layer in layers:
         settings = mapping(mapping(layer.values.get(SECTION)).get("json"))
-        if settings and (layer.is_own or layer.is_deletion) and layer.package != SECTION:
+        if settings and layer.position and not layer.preset_name and layer.package != SECTION:
             yield layer._replace(values={SECTION: {"json": settings}})
 
 
@@ -106,7 +106,7 @@ def _resolved(text: str, stage: StageInfo, layers: list[Layer], hydra: Mapping[s
     if "${" not in text:
         return text
     named = Layer({"file": text}, Source.ARGUMENT)
-    return resolve(stage, [*layers, named], hydra, datetime.now()).merged.raw.get("file")
+    return resolve(Origin(Merged(stage, [*layers, named])), hydra, datetime.now())[0].merged.raw.get("file")
 
 
 def _read(path: Path) -> Translation:
@@ -129,12 +129,6 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if count > 1:
             raise ValueError(f"{key!r} is set {count} times")
     return dict(pairs)
-
-
-def _own_values(layers: list[Layer], own_groups: Collection[str]) -> dict[str, Any]:
-    """Return the values of the command line, of the user's files, and of the presets that the user chose."""
-    own = [layer for layer in layers if layer.is_own or layer.is_deletion or layer.group in own_groups]
-    return {key: "(deleted)" if layer.is_deletion else value for layer in own for key, value in flatten(layer.values)}
 
 
 def _drop_unused_options(stage: StageInfo, translation: Translation, own: Mapping[str, Any]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hydra.core.override_parser.types import Override
 from hydra.errors import ConfigCompositionException, MissingConfigException
@@ -40,24 +40,23 @@ class DefaultsList(NamedTuple):
         entries: A later one overrides an earlier one.
         choices: The option of every group.
         own_choices: Those that the user named, in a file or on the command line.
+        listed: The groups that have a place in the defaults list of a file.
         unknown_groups: Problems with shipped presets that this stage lacks; a file for several stages may name them.
     """
 
     entries: list[Entry]
     choices: dict[str, str]
     own_choices: dict[str, str]
+    listed: set[str]
     unknown_groups: dict[Path | None, Problem]
 
 
-def defaults_list(
-    stage: StageInfo, search: SearchPath, root: str, typed: Sequence[Override], is_frozen: bool
-) -> DefaultsList:
+def defaults_list(stage: StageInfo, search: SearchPath, root: str, typed: Sequence[Override]) -> DefaultsList:
     """Expand the defaults lists. Files that are missing or invalid are added to `search.problems`.
 
     Args:
         root: The name of the primary config in `search.files`.
         typed: The command line's words about groups.
-        is_frozen: The primary file is a run's complete config, which needs no default groups.
 
     Raises:
         ConfigError: Hydra rejects the lists.
@@ -68,7 +67,7 @@ def defaults_list(
     presets = _take_presets(stage, search, search.files[root]) if only_presets or has_early_self else {}
     while True:
         try:
-            return _expand(stage, search, root, presets, typed, is_frozen)
+            return _expand(stage, search, root, presets, typed)
         except MissingConfigException as error:
             name = str(error.missing_cfg_file)
             search.problems.append(_missing(stage, search, name, is_option=error.options is not None))
@@ -83,8 +82,8 @@ def defaults_list(
 def entries_of_choice(stage: StageInfo, search: SearchPath, group: str, option: str) -> list[Entry]:
     """Return the files of one choice: a preset, and those that its own defaults list includes."""
     name = f"the choice {group}: {option}"
-    search.files[name] = ConfigFile(Path(name), defaults=[f"{group}/{option}"])
-    return [entry._replace(group=group) for entry in defaults_list(stage, search, name, [], is_frozen=True).entries]
+    search.files[name] = ConfigFile(Path(name), defaults=[f"{group}/{option}"], is_frozen=True)
+    return [entry._replace(group=group) for entry in defaults_list(stage, search, name, []).entries]
 
 
 def _take_presets(stage: StageInfo, search: SearchPath, primary: ConfigFile) -> dict[str, str]:
@@ -92,28 +91,18 @@ def _take_presets(stage: StageInfo, search: SearchPath, primary: ConfigFile) -> 
 
     Such files are older than composition by Hydra. Their values override the presets wherever `_self_` stands.
     """
-    presets = {}
-    for entry in primary.defaults:
-        if entry == "_self_":
-            continue
-        if not isinstance(entry, dict) or len(entry) != 1:
-            return {}
-        ((key, option),) = entry.items()
-        group = str(key).removeprefix("override ").strip().lstrip("/")
+    presets = {group: option for group, option, _ in primary.choices}
+    if len(primary.choices) + primary.defaults.count("_self_") != len(primary.defaults):
+        return {}
+    for group, option in presets.items():
         if wrong_choice(stage, group, str(option)) or not search.is_shipped(f"{group}/{option}"):
             return {}
-        presets[group] = option
     primary.defaults = []
     return presets
 
 
 def _expand(
-    stage: StageInfo,
-    search: SearchPath,
-    root: str,
-    presets: dict[str, str],
-    typed: Sequence[Override],
-    is_frozen: bool,
+    stage: StageInfo, search: SearchPath, root: str, presets: dict[str, str], typed: Sequence[Override]
 ) -> DefaultsList:
     """List the stage's groups that no file lists, then the user's files, then the presets of the command line."""
     overrides = Overrides(search, list(typed))
@@ -136,7 +125,10 @@ def _expand(
     unlisted = {group: option for group, option in choices.items() if group not in listed}
     _read_default_presets(search, unlisted, overrides)
     last = expand_groups({group: unlisted[group] for group in typed_choices if group in unlisted})
-    first = expand_groups(_remaining_groups(unlisted, overrides, is_frozen))
+    is_frozen = search.files[root].is_frozen  # then it needs only the changed groups
+    needed = {*overrides.override_choices, *overrides.deletions} if is_frozen else {*unlisted}
+    needed -= overrides.known_choices.keys()
+    first = expand_groups({group: option for group, option in unlisted.items() if group in needed})
     typed_presets = [entry for entry in own if entry.group in typed_choices and entry.file.is_shipped]
     middle = [entry for entry in own if entry not in typed_presets]
     entries = [*middle, *first] if is_frozen else [*first, *middle]
@@ -145,7 +137,8 @@ def _expand(
     overrides.ensure_overrides_used()
     overrides.ensure_deletions_used()
     deleted = dict.fromkeys(overrides.deletions)
-    named = _without_recipe_choices(search, listed)
+    by_recipes = [choice[:2] for file in search.files.values() if file.is_recipe for choice in file.choices]
+    named = {group: option for group, option in listed.items() if (group, option) not in by_recipes}
     if not search.files[root].is_shipped:
         named = presets | named
     if named.get("lora") is None:  # Hydra's placeholder; only an override or a deletion turns LoRA off
@@ -154,6 +147,7 @@ def _expand(
         [entry for entry in [*entries, *typed_presets, *last] if entry.file.text],
         _as_text(overrides.known_choices | deleted),
         _as_text(named | overrides.override_choices | deleted),
+        set(listed),
         unknown_groups,
     )
 
@@ -164,22 +158,6 @@ def _read_default_presets(search: SearchPath, choices: dict[str, str], overrides
         name = f"{group}/{choices[group]}"
         if name not in search.files:
             search.read(name, search.directories[-1] / f"{name}.yaml")
-
-
-def _remaining_groups(choices: dict[str, str], overrides: Overrides, is_frozen: bool) -> dict[str, str]:
-    """Return the choices that are still to be expanded. A run's complete config needs only the changed groups."""
-    remaining = {group: option for group, option in choices.items() if group not in overrides.known_choices}
-    if not is_frozen:
-        return remaining
-    changed = {*overrides.override_choices, *overrides.deletions}
-    return {group: option for group, option in remaining.items() if group in changed}
-
-
-def _without_recipe_choices(search: SearchPath, choices: dict[str, Any]) -> dict[str, Any]:
-    """Drop the choices that a shipped recipe's defaults list makes."""
-    entries = [entry for file in search.files.values() if file.is_recipe for entry in file.defaults]
-    by_recipes = [(group.lstrip("/"), option) for entry in entries for group, option in entry.items()]
-    return {group: option for group, option in choices.items() if (group, option) not in by_recipes}
 
 
 def _as_text(choices: dict[str, object]) -> dict[str, str]:

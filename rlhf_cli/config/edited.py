@@ -10,7 +10,7 @@ from typing import Any
 
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.compose import Composed, complete, continued_run, resumed_run, with_named_runs
-from rlhf_cli.config.layers import Layer, Source
+from rlhf_cli.config.layers import ASSIGNMENTS, Layer, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.request import Draft
 from rlhf_cli.errors import ConfigError, Problem
@@ -28,7 +28,7 @@ def compose_edited(
     """
     stage = STAGES[stage_name]
     _reject_late_edits(config, source)
-    origin = Origin(stage_name, Merged(stage, []), None, {}, line=f"rlhf {stage_name}")
+    origin = Origin(Merged(stage, []), line=f"rlhf {stage_name}")
     draft = source.draft if source else Draft(origin, is_constructed=True)
     initial = source.values if source else origin.merged.values
     edits = dict(_edits(config, initial))
@@ -36,7 +36,10 @@ def compose_edited(
     has_new_lora = source is None or "lora" in config.assignments
     if has_new_lora and getattr(getattr(config, "lora", None), "enabled", None) is True:
         edits["lora.enabled"] = True
-    layers = [*draft.origin.merged.layers, Layer.of(edits, Source.PYTHON)._replace(is_derived=False)]
+    layers = [
+        *draft.origin.merged.layers,
+        Layer.of(edits, Source.PYTHON)._replace(is_derived=False, position=ASSIGNMENTS),
+    ]
     edited = Merged(stage, layers).checked[0]
     if continued_run(edited) and edited.ppo.continue_from != initial["ppo"]["continue_from"]:
         raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))

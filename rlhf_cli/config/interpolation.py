@@ -3,50 +3,37 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any
 
 from omegaconf import DictConfig, ListConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from omegaconf.resolvers import oc
 
 from rlhf_cli.config.applicable import has_option
+from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.hydra_internals import using_resolvers
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, listed_stages
 from rlhf_cli.config.merge import Merged
+from rlhf_cli.config.owners import training_owners
 from rlhf_cli.errors import ConfigError, Problem, within
-from rlhf_cli.options.schema import StageInfo, flatten
+from rlhf_cli.options.schema import flatten
 from rlhf_cli.options.schema.edits import Keys, Whole, dotted, from_leaves, leaves
 from rlhf_cli.options.schema.options import filled
 
 SLOWEST = 20.0  # seconds in which each pass must resolve ${...}; a pass takes about 0.25 s
 
 
-class Resolved(NamedTuple):
-    """The layers of one stage, without `vars`, `stages` and `${...}`.
+def resolve(origin: Origin, hydra: Mapping[str, str], now: datetime) -> tuple[Origin, list[Problem]]:
+    """Return the layers without `vars`, `stages` and `${...}`, and the problems with the values that were dropped.
 
-    Attributes:
-        merged: Its strings remember the environment variables that they come from (FromEnv).
-        unresolved: Problems with `${...}`; those values are dropped.
-        time: That of `${now:...}`, if a value has it.
-        run_dir_time: Its patterns in `run_dir`.
+    Strings remember the environment variables that they come from (FromEnv). `hydra` has the values of `${hydra:KEY}`.
+    Raises ConfigError if a value is malformed, or if resolving does not end.
     """
-
-    merged: Merged
-    unresolved: list[Problem]
-    time: datetime | None
-    run_dir_time: str
-
-
-def resolve(stage: StageInfo, layers: Sequence[Layer], hydra: Mapping[str, str], now: datetime) -> Resolved:
-    """Raises ConfigError if a value is malformed, or if resolving does not end.
-
-    Args:
-        hydra: The values of `${hydra:KEY}`.
-        now: The time of `${now:...}`.
-    """
-    context = Merged(stage, layers)
+    context = origin.merged
+    stage = context.stage
+    layers = context.layers
     try:
         config = OmegaConf.create(context.raw)
     except (OmegaConfBaseException, RecursionError) as error:
@@ -83,7 +70,8 @@ def resolve(stage: StageInfo, layers: Sequence[Layer], hydra: Mapping[str, str],
         files = dict.fromkeys(str(layer.file.path) for layer in layers if layer.file and not layer.file.is_shipped)
         where = f" ({', '.join(files)})" if files else ""
         raise ConfigError(Problem("", f"the config cannot be composed{where}: {reason}")) from None
-    return Resolved(Merged(stage, resolved), unresolved, now if patterns else None, "".join(patterns[num_patterns:]))
+    timed = origin._replace(time=now if patterns else None, run_dir_time="".join(patterns[num_patterns:]))
+    return timed._replace(merged=Merged(stage, resolved)), unresolved
 
 
 def _resolved(layer: Layer, context: Merged, config: DictConfig, problems: list[Problem]) -> Layer:
@@ -119,10 +107,11 @@ def _problem(context: Merged, key: str, error: Exception) -> Problem:
 
 
 def _is_for_other_stages(key: str, layer: Layer, context: Merged) -> bool:
-    """Return whether a file's top level sets a key that only other stages under `stages` have."""
+    """Return whether a file's top level sets a key that only other stages under `stages` have, or all trainers."""
     if layer.file is None or layer.section or has_option(context.stage, key):
         return False
-    return any(has_option(other, key) for other in listed_stages(context.layers))
+    others = [*listed_stages(context.layers), *training_owners(context.stage, key)]
+    return any(has_option(other, key) for other in others)
 
 
 def _guard_other_stages(context: Merged, config: DictConfig) -> None:

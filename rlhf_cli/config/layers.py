@@ -47,6 +47,10 @@ class Source(IntEnum):
 
 
 USER = (Source.FILE, Source.ARGUMENT, Source.PYTHON)
+# The positions after those of the files. All arguments of one kind share a position, whatever their order.
+SHARED_ARGUMENTS = 1_000_000
+STAGE_ARGUMENTS = SHARED_ARGUMENTS + 1
+ASSIGNMENTS = STAGE_ARGUMENTS + 1
 
 
 class Layer(NamedTuple):
@@ -55,11 +59,12 @@ class Layer(NamedTuple):
     Attributes:
         package: The key under which the file's content stands in the config.
         section: The key of the config's section that this layer is a copy of: `stages.NAME`, or "" for the top level.
-        spelled: The values by full key as the user spelled it, for messages.
+        spelled: The values by full key as the user spelled it, for messages; none in a shipped file.
         group: The stage's group whose choice it is.
         choices: The presets that its lines choose, by group.
-        is_for_stage: The user has named it under `stages.NAME`.
-        is_deletion: It is an argument ~KEY.
+        nulls: The sections, mappings and lists for which it has a written null.
+        position: Where the user wrote or chose it, in ascending order; 0 for any other layer.
+        is_deletion: It is an argument ~KEY, or the choice of no preset of its group.
         is_skipped: It is an argument for other stages, which only `${...}` reads.
         is_derived: Its values follow from another setting.
     """
@@ -72,7 +77,8 @@ class Layer(NamedTuple):
     spelled: Mapping[str, Any] = {}
     group: str = ""
     choices: Mapping[str, str] = {}
-    is_for_stage: bool = False
+    nulls: Sequence[str] = ()
+    position: float = 0
     is_deletion: bool = False
     is_skipped: bool = False
     is_derived: bool = False
@@ -94,16 +100,13 @@ class Layer(NamedTuple):
         """Whether ~KEY returns an option to its value."""
         return self.source is Source.DEFAULT or self.preset_name is not None
 
-    @property
-    def is_own(self) -> bool:
-        """Whether the user wrote its values."""
-        is_shipped = self.file is not None and self.file.is_shipped
-        return self.source in USER and not (is_shipped or self.is_deletion or self.is_derived)
+    def key_in_file(self, key: str) -> str:
+        return ".".join(filter(None, [self.section, key])).removeprefix(f"{self.package}.")
 
     def place(self, *keys: str) -> str:
         """FILE:LINE of the first of these keys that is in the file, or else of what contains it."""
         assert self.file is not None
-        candidates = [".".join(filter(None, [self.section, key])).removeprefix(f"{self.package}.") for key in keys]
+        candidates = [self.key_in_file(key) for key in keys]
         while candidates and not any(key in self.file.nodes for key in candidates):
             candidates = [parent for key in candidates if (parent := re.sub(r"(^|[.\[])[^.\[]*$", "", key))]
         return self.file.place(*candidates)
@@ -159,7 +162,7 @@ def _sections(stage: StageInfo, file: ConfigFile, package: str, search: SearchPa
             wrong = not_a_stage(str(name)) if other is None else "must be a section of options"
             problems.append(Problem(key, f"{wrong} (in {top.place(key)})"))
             continue
-        layer = _normalized(other, Layer(section or {}, Source.FILE, file, package, key, is_for_stage=True), search)
+        layer = _normalized(other, Layer(section or {}, Source.FILE, file, package, key), search)
         by_stage[name] = layer.values
         if other is stage:
             own.append(layer)
@@ -220,9 +223,9 @@ def _normalized(stage: StageInfo, layer: Layer, search: SearchPath) -> Layer:
     if is_json_path(values.get("deepspeed")):
         values = values | {"deepspeed": {"json": values["deepspeed"]}}
     try:
-        plain = nested(stage.config, {key: value for key, value in values.items() if not _is_alias(stage, key)})
-        renamed = {canonical(stage, key): value for key, value in values.items() if _is_alias(stage, key)}
-        under_alias = nested(stage.config, renamed)
+        aliases = [key for key in values if isinstance(key, str) and canonical(stage, key) != key]
+        plain = nested(stage.config, {key: value for key, value in values.items() if key not in aliases})
+        under_alias = nested(stage.config, {canonical(stage, key): values[key] for key in aliases})
         written = dict(flatten(plain)) | {aliased(stage, key): value for key, value in flatten(under_alias)}
         if conflicting := conflicts(stage, written):
             raise ConfigError(conflicting)
@@ -233,11 +236,11 @@ def _normalized(stage: StageInfo, layer: Layer, search: SearchPath) -> Layer:
     if values.get(VARS, {}) is None:
         del values[VARS]
     assert layer.file is not None
-    return layer._replace(values=_with_numbers(values, layer.file), spelled=written, choices=choices)
-
-
-def _is_alias(stage: StageInfo, key: object) -> bool:
-    return isinstance(key, str) and canonical(stage, key) != key
+    dropped = [key for key, value in flatten(layer.values) if value is None and key != VARS and key not in written]
+    blank = {key for key, (_, node) in layer.file.nodes.items() if node.value == ""} if dropped else ()
+    nulls = [key for key in dropped if layer.key_in_file(key) not in blank]  # a blank one has only comments
+    spelled = {} if layer.file.is_shipped else written
+    return layer._replace(values=_with_numbers(values, layer.file), spelled=spelled, choices=choices, nulls=nulls)
 
 
 def _split_keys(values: Mapping[str, Any]) -> dict[str, Any]:

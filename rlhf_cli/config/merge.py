@@ -17,6 +17,7 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import StageInfo, to_dict
 from rlhf_cli.options.schema.edits import ABSENT, Keys, Whole, dotted, is_index, leaves, option_in, overlap, value_at
 from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.upgrade import contains
 
 OF_RUNS = (Source.INHERITED, Source.STORED)
 
@@ -77,17 +78,20 @@ class Merged:
         layer = self.layer(key)
         return layer.source if layer and not layer.is_deletion else Source.DEFAULT
 
-    def options_from(self, *sources: Source) -> set[str]:
-        return {key for key in self.stage.options if self.source(key) in sources}
+    def position(self, key: str) -> float:
+        """Return where the user gave an option its value, or deleted the preset of its section; 0 if nowhere."""
+        keys = key.split(".")
+        winner = self.layer(key)
+        deletions = [layer.position for layer in self.layers if layer.is_deletion and layer.group == keys[0]]
+        return max([winner.position if winner and contains(winner.values, keys) else 0, *deletions])
 
-    def options_in(self, *sources: Source) -> set[str]:
-        """Return the options that a layer of these sources sets, even if a later one overrides it."""
-        keys = {dotted(keys) for layer in self.layers if layer.source in sources for keys, _ in leaves(layer.values)}
-        return {option for option in self.stage.options if any(overlap(key, option) for key in keys)}
+    def options_from(self, *sources: Source) -> set[str]:
+        """Return the options whose value comes from one of these sources."""
+        return {key for key in self.stage.options if self.source(key) in sources}
 
     @cached_property
     def spelling(self) -> Spelling:
-        return Spelling(self.stage, tuple(key for layer in self.layers if layer.is_own for key in layer.spelled))
+        return Spelling(self.stage, tuple(key for layer in self.layers for key in layer.spelled))
 
     def place(self, key: str) -> str | None:
         """FILE:LINE if the value comes from a file."""
@@ -104,7 +108,7 @@ class Merged:
             return
         for replaced in [other for other in self.winners if f"{other}.".startswith(f"{key}.")]:
             del self.winners[replaced]
-            if layer.is_own:
+            if not layer.is_derived:
                 self.unplaced.pop(replaced, None)
         self.winners[key] = layer
         self._assign(keys, value)

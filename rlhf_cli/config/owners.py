@@ -16,7 +16,11 @@ from rlhf_cli.options.schema import STAGES, StageInfo
 
 TRAINERS = [stage for stage in STAGES.values() if stage.trains]
 INPUTS = {"model.path", "data.path", "data.eval_path"}
-MERGE_OPTIONS = {"model.dtype": "merge.output_dtype", "model.trust_remote_code": "merge.trust_remote_code"}
+OWN_OPTIONS = {
+    "model.dtype": "merge.output_dtype",
+    "model.trust_remote_code": "merge.trust_remote_code",
+    "train.seed": "evaluate.seed",
+}
 
 
 class Skipped(NamedTuple):
@@ -49,14 +53,16 @@ def owners_of(word: str, stages: Sequence[StageInfo]) -> list[StageInfo]:
 
 
 def training_owners(stage: StageInfo, word: str) -> list[StageInfo]:
-    """Return the training stages if a merge leaves a word to them: all of them have it, and it names no input."""
-    if not stage.skips_training_options or key_of(word) in {*INPUTS, "model.revision"}:
+    """Return the training stages if a stage leaves a word to them: all of them have it, and it names no input."""
+    key = key_of(word)
+    is_input = key in {*INPUTS, "model.revision"} or (key.partition(".")[0] == "data" and has_option(stage, "data"))
+    if is_input or not stage.skips_training_options:
         return []
     return TRAINERS if owners_of(word, [stage, *TRAINERS]) == TRAINERS else []
 
 
 def skip_warning(stage: StageInfo, key: str) -> str:
-    own = MERGE_OPTIONS.get(key)
+    own = OWN_OPTIONS.get(key)
     advice = f", whose own option is stages.{stage.name}.{own}" if own in stage.options else ""
     return f"{key}: has no effect on {stage.name}{advice}"
 
@@ -74,16 +80,11 @@ def misplaced(
         is_for_chain = any(owner.name in chain for owner in owners)
         is_for_training = trainers <= {*owners}
         if not (is_for_chain or is_for_training):
-            problems.append(Problem(key, f"is not an option of {stage.name}; {_name_its_stage(word, owners)}"))
+            problems.append(Problem(key, f"is not an option of {stage.name}; {name_its_stage(word, owners)}"))
     return problems
 
 
-def shared_input(word: str, key: str, owners: Sequence[StageInfo]) -> Problem:
-    """Reject a model or data for several stages, which would replace what they take from each other."""
-    return Problem(key, f"would replace the input of several stages; {_name_its_stage(word, owners)}")
-
-
-def _name_its_stage(word: str, owners: Sequence[StageInfo]) -> str:
+def name_its_stage(word: str, owners: Sequence[StageInfo]) -> str:
     rest = word.lstrip("+~")
     prefix = word.removesuffix(rest)
     spellings = " ".join(shlex.quote(f"{prefix}stages.{owner.name}.{rest}") for owner in owners)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
@@ -11,18 +12,20 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.compat import old_defaults
 from rlhf_cli.compat.kept_checkpoints import with_default_checkpoints
+from rlhf_cli.compat.old_merge import CURRENT, MergeRules
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.interpolation import resolve
-from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, Source, is_same, listed_stages
+from rlhf_cli.config.layers import BY_STAGE, STAGE_ARGUMENTS, VARS, Layer, Source, is_same, listed_stages
 from rlhf_cli.config.merge import Merged
-from rlhf_cli.config.owners import misplaced, option_owners, owners_of, skip_warning, with_owners_named
+from rlhf_cli.config.owners import misplaced, option_owners, owners_of, skip_warning, training_owners, with_owners_named
 from rlhf_cli.config.presets import layers_of_files
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
 from rlhf_cli.config.spelling import canonical
+from rlhf_cli.config.switches import LORA, with_lora_on
 from rlhf_cli.config.words import CONF, CONFIG_DIR, Words, parse_words
 from rlhf_cli.errors import ConfigError, Problem, masked, visible
 from rlhf_cli.options.schema import STAGES, StageInfo
@@ -30,6 +33,8 @@ from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at
 from rlhf_cli.options.schema.options import nearest, nested
 from rlhf_cli.options.schema.upgrade import upgraded
 from rlhf_cli.store.layout import RUN_CONFIG, is_run
+
+NO_FILE = "the command line"
 
 
 class Draft(NamedTuple):
@@ -70,48 +75,31 @@ class Request(NamedTuple):
     layers: list[Layer]
     hydra: dict[str, str]
     draft: Draft
+    rules: MergeRules
 
 
-class Root(NamedTuple):
-    """The file of conf=, and where its defaults list is looked up.
-
-    Attributes:
-        name: The key of the file in `search`.
-        file: None unless exactly one readable file is named.
-        frozen: The same file if it is the config.yaml of a run.
-    """
-
-    name: str
-    file: ConfigFile | None
-    frozen: ConfigFile | None
-    search: SearchPath
-    problems: list[Problem]
-
-
-def _read_root(stage: StageInfo, arguments: list[str]) -> Root:
+def _read_root(stage: StageInfo, arguments: list[str]) -> tuple[SearchPath, str]:
+    """Return the search path, and its name for the file of conf=; NO_FILE unless exactly one valid file is named."""
     confs = [word.removeprefix(CONF) for word in arguments if word.startswith(CONF)]
     named = [Path(word.removeprefix(CONFIG_DIR)).expanduser() for word in arguments if word.startswith(CONFIG_DIR)]
     search = SearchPath(named)
-    problems = [Problem("--config-dir", f"no such directory: {path}") for path in named if not path.is_dir()]
-    root = "the command line"
-    primary = None
-    is_frozen = False
+    search.problems += [Problem("--config-dir", f"no such directory: {path}") for path in named if not path.is_dir()]
+    search.files[NO_FILE] = ConfigFile(Path(NO_FILE))
+    if len(confs) != 1:
+        return search, NO_FILE
     try:
-        if len(confs) == 1:
-            in_config_dir = _in_config_dir(confs[0], search)
-            primary = search.read(confs[0], in_config_dir or find_recipe(stage, confs[0]))
-            primary.package = primary.package or "_global_"
-            is_frozen = _check_stage(stage, primary)
-            root = confs[0] if in_config_dir else primary.path.name
-            if not (in_config_dir or primary.is_shipped or is_frozen):
-                named.insert(0, primary.path.parent)
+        in_config_dir = _in_config_dir(confs[0], search)
+        path = in_config_dir or find_recipe(stage, confs[0])
+        root = confs[0] if in_config_dir else path.name
+        primary = search.read(root, path)
+        _check_stage(stage, primary)
     except ConfigError as error:
-        problems += error.problems
-        primary = None
-    problems += search.problems
-    search = SearchPath(named)
-    search.files[root] = primary or ConfigFile(Path(root))
-    return Root(root, primary, primary if is_frozen else None, search, problems)
+        search.problems += error.problems
+        return search, NO_FILE
+    primary.package = primary.package or "_global_"
+    if not (in_config_dir or primary.is_shipped or primary.is_frozen):
+        search.own_directories = list(dict.fromkeys([path.parent, *named]))
+    return search, root
 
 
 def _hydra_values(stage: StageInfo, name: str | None, files: DefaultsList, words: Words) -> dict[str, str]:
@@ -120,83 +108,70 @@ def _hydra_values(stage: StageInfo, name: str | None, files: DefaultsList, words
     return values | {f"runtime.choices.{group}": option for group, option in choices.items()}
 
 
-def read_request(stage: StageInfo, arguments: list[str], chain: Sequence[str] = (), is_old: bool = False) -> Request:
-    """Raises ConfigError, with all problems so far, if Hydra rejects a defaults list.
-
-    Args:
-        is_old: Use the precedence of compat/old_merge.py.
-    """
-    request = _read_request(stage, arguments, (), chain, is_old)
-    listed = listed_stages(request.layers)  # which the arguments can change, by choosing other files
-    owners = (owners_of(word, listed) for word in arguments)
-    if stage in listed and any(stages and stage not in stages for stages in owners):
-        return _read_request(stage, arguments, listed, chain, is_old)
-    return request
-
-
-def _read_request(
-    stage: StageInfo, arguments: list[str], others: Sequence[StageInfo], chain: Sequence[str], is_old: bool
+def read_request(
+    stage: StageInfo,
+    arguments: list[str],
+    chain: Sequence[str] = (),
+    rules: MergeRules = CURRENT,
+    others: Sequence[StageInfo] = (),
 ) -> Request:
-    """Read a command line, and skip the arguments that only `others` have."""
-    root, primary, frozen, search, problems = _read_root(stage, arguments)
+    """Skip the arguments that only `others` have. Raises ConfigError, with all problems, if Hydra rejects a list."""
+    search, root = _read_root(stage, arguments)
+    primary = search.files[root]
     words = parse_words(stage, arguments, search, others)
-    if chain or not is_old:
-        words.groups.sort(key=lambda word: word in words.stage_groups)
-        words.layers.sort(key=lambda layer: layer.is_for_stage)
-    typed = {word.get_key_element().lstrip("+~") for word in words.groups}
-    repeated = frozen.path.parent if frozen else None
-    name = repeated.name if repeated else _stem(primary)
+    if chain or rules.is_layered:
+        words.groups.sort(key=lambda group: group[1])
+        words.layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
+    typed = {word.get_key_element().lstrip("+~"): position for word, position in words.groups}
+    repeated = primary.path.parent if primary.is_frozen else None
+    stem = None if root == NO_FILE else primary.path.stem
+    name = repeated.name if repeated else stem
     try:
-        files = defaults_list(stage, search, root, words.groups, frozen is not None)
-        layers = layers_of_files(stage, search, files, typed, blends=is_old)
-        if stage in (listed := listed_stages(layers)):
+        files = defaults_list(stage, search, root, [word for word, _ in words.groups])
+        layers = layers_of_files(stage, search, files, typed, rules)
+        if stage in (listed := listed_stages(layers)):  # which the arguments can change, by choosing other files
+            owners = (owners_of(word, listed) for word in arguments)
+            if not others and any(stages and stage not in stages for stages in owners):
+                return read_request(stage, arguments, chain, rules, listed)
             words.problems = [with_owners_named(problem, arguments, stage, listed) for problem in words.problems]
-        recipe = _recipe(stage, layers)
-        layers = [_with_source(stage, layer, recipe, frozen, files) for layer in layers] + words.layers
-        if not is_old:  # the presets that name the stage also override the shared arguments
-            of_stage = {word.key_or_group for word in words.stage_groups}
-            layers.sort(key=lambda layer: layer.group in of_stage if layer.file else layer.is_for_stage)
+        shipped = [layer.file for layer in layers if layer.file and layer.file.is_recipe]
+        recipe = next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
+        layers = [_with_source(stage, layer, recipe, files) for layer in layers] + words.layers
+        if rules.is_layered:  # the presets that name the stage also override the shared arguments
+            layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
         hydra = _hydra_values(stage, name, files, words)
-        expanded = expand_file(stage, layers, files.own_choices, hydra)
+        expanded = expand_file(stage, layers, hydra)
     except ConfigError as error:
-        raise ConfigError(words.problems + problems + search.problems + error.problems) from None
+        raise ConfigError(words.problems + search.problems + error.problems) from None
     if expanded.path:  # which takes the place of the group
         files.own_choices.pop("deepspeed", None)
     shown = [visible(masked(word)) for word in arguments]
     origin = Origin(
-        command=stage.name,
         merged=Merged(stage, []),
-        recipe=_stem(recipe),
+        recipe=recipe.path.stem if recipe else None,
         groups=files.own_choices,
         typed_groups=typed,
-        file_arguments=_file_arguments(None if frozen else primary, typed, search, files),
+        file_arguments=_file_arguments(root, typed, search, files),
         line=shlex.join(["rlhf", stage.name, *shown]),
         words=["rlhf", "chain", *chain, *shown] if chain else ["rlhf", stage.name, *shown],
         repeated=repeated,
         deepspeed_file=expanded.path,
     )
-    problems += search.problems
     notes = [*search.hiding_notes(), *expanded.notes]
-    skipped = [] if chain else [skip_warning(stage, each.key) for each in words.skipped]
-    found = [*words.problems, *problems, *misplaced(stage, words.skipped, listed, chain)]
-    draft = Draft(origin, found, notes, (*expanded.ignored, *skipped), is_readable=not problems)
-    return Request(name, words, search.directories, expanded.layers, hydra, draft)
+    in_files = [key for layer in layers if layer.file and not listed for key in (*layer.choices, *layer.spelled)]
+    unused = [*(key for key in in_files if training_owners(stage, key)), *(each.key for each in words.skipped)]
+    skipped = [] if chain else [skip_warning(stage, key) for key in dict.fromkeys(unused)]
+    found = [*words.problems, *search.problems, *misplaced(stage, words.skipped, listed, chain)]
+    draft = Draft(origin, found, notes, (*expanded.ignored, *skipped), is_readable=not search.problems)
+    return Request(name, words, search.directories, expanded.layers, hydra, draft, rules)
 
 
-def _stem(file: ConfigFile | None) -> str | None:
-    return file.path.stem if file else None
-
-
-def _recipe(stage: StageInfo, layers: list[Layer]) -> ConfigFile | None:
-    shipped = [layer.file for layer in layers if layer.file and layer.file.is_recipe]
-    return next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
-
-
-def _file_arguments(primary: ConfigFile | None, typed: set[str], search: SearchPath, files: DefaultsList) -> list[str]:
+def _file_arguments(root: str, typed: Iterable[str], search: SearchPath, files: DefaultsList) -> list[str]:
     """Return the keys of the arguments that name a file of the user's."""
     names = {key: f"{key.partition('@')[0]}/{files.choices.get(key)}" for key in sorted(typed)}
     groups = [key for key, name in names.items() if search.find(name) and not search.is_shipped(name)]
-    return ["conf", *groups] if primary and not primary.is_shipped else groups
+    primary = search.files[root]
+    return groups if root == NO_FILE or primary.is_shipped or primary.is_frozen else ["conf", *groups]
 
 
 def owners_in(stage_name: str, arguments: list[str]) -> dict[str, str]:
@@ -219,32 +194,29 @@ def _in_config_dir(conf: str, search: SearchPath) -> Path | None:
     return path if path and any(path.is_relative_to(directory) for directory in search.own_directories) else None
 
 
-def _check_stage(stage: StageInfo, primary: ConfigFile) -> bool:
-    """Raise ConfigError for a config of another stage. Returns whether it is the complete config.yaml of a run."""
+def _check_stage(stage: StageInfo, primary: ConfigFile) -> None:
+    """Raise ConfigError for a config of another stage, and mark the complete config.yaml of a run."""
     values = primary.values
     if values.get("stage") == stage.name != stage.stage:  # no run stores `stage: grpo`, so this file is handwritten
         del values["stage"]
     if values.get("stage", stage.stage) != stage.stage:
         wrong = f"{primary.path} is a config of `rlhf {values['stage']}`, not of `rlhf {stage.name}`"
         raise ConfigError(Problem("conf", wrong))
-    is_frozen = primary.path.name == RUN_CONFIG and is_run(primary.path.parent)
-    if is_frozen:  # the same run again, elsewhere: its place is the one thing that is not repeated
+    primary.is_frozen = primary.path.name == RUN_CONFIG and is_run(primary.path.parent)
+    if primary.is_frozen:  # the same run again, elsewhere: its place is the one thing that is not repeated
         values.pop("run_dir", None)
         if values.get("resume") != "never":  # redo, keep and edited were meant for one start
             values["resume"] = "auto"
-    return is_frozen
 
 
-def _with_source(
-    stage: StageInfo, layer: Layer, recipe: ConfigFile | None, frozen: ConfigFile | None, files: DefaultsList
-) -> Layer:
+def _with_source(stage: StageInfo, layer: Layer, recipe: ConfigFile | None, files: DefaultsList) -> Layer:
     """Mark the recipe, and put a run's config in today's schema. A newly chosen group replaces its section."""
-    if frozen and layer.file is frozen:
-        stored = with_default_checkpoints(frozen.path.parent, layer.values)
-        stored = with_reasoning_shown(frozen.path.parent, upgraded(stage.config, stored))
+    if layer.file and layer.file.is_frozen:
+        stored = with_default_checkpoints(layer.file.path.parent, layer.values)
+        stored = with_reasoning_shown(layer.file.path.parent, upgraded(stage.config, stored))
         kept = {name: values for name, values in stored.items() if name not in files.own_choices}
-        return layer._replace(values=kept, source=Source.REPEATED)
-    return layer._replace(source=Source.SHIPPED) if layer.file is recipe else layer
+        return layer._replace(values=kept, source=Source.REPEATED, spelled={}, position=0)
+    return layer._replace(source=Source.SHIPPED) if recipe and layer.file is recipe else layer
 
 
 def merge_with_defaults(stage: StageInfo, request: Request, now: datetime) -> Draft:
@@ -269,11 +241,14 @@ def _merge(stage: StageInfo, request: Request, layers: Iterable[Layer], now: dat
     draft = request.draft
     layers, missing = _with_deletions(stage, layers, request.words)
     try:
-        merged, unresolved, time, run_dir_time = resolve(stage, layers, request.hydra, now)
+        origin, unresolved = resolve(draft.origin._replace(merged=Merged(stage, layers)), request.hydra, now)
+        refers_to_switch = any(re.search(r"\$\{[^}]*enabled", str(layer.values)) for layer in layers)
+        if refers_to_switch and request.rules.by_position and with_lora_on(origin.merged, request.rules)[1]:
+            layers.append(Layer.of({LORA: True}, Source.ARGUMENT)._replace(is_skipped=True))
+            origin, unresolved = resolve(draft.origin._replace(merged=Merged(stage, layers)), request.hydra, now)
     except ConfigError as error:
         raise ConfigError([*draft.problems, *error.problems]) from None
-    origin = draft.origin._replace(merged=merged, time=time, run_dir_time=run_dir_time)
-    problems = [*draft.problems, *missing, *merged.spelling.applied(unresolved)]
+    problems = [*draft.problems, *missing, *origin.merged.spelling.applied(unresolved)]
     return draft._replace(origin=origin, problems=problems, is_readable=draft.is_readable and not unresolved)
 
 

@@ -38,7 +38,7 @@ def with_reward_of_run(merged: Merged) -> tuple[Merged, list[Problem]]:
     if taken := [name for name in reward if values["reward"][name] != unset[name]]:
         raise ConfigError([Problem(f"reward.{name}", "is set by reward.run; remove one of the two") for name in taken])
     options = {f"reward.{name}": value for name, value in reward.items()} | {"reward.run": None}
-    given = merged.options_in(Source.REPEATED, *USER)
+    given = merged.options_from(Source.REPEATED, *USER)
     key = "generation.max_new_tokens"  # the penalties depend on it, and so does a verifier's accuracy
     if key not in given:
         limit = stored["generation"]["max_new_tokens"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ class ConfigFile:
         values: Its content without `defaults`.
         defaults: Its defaults list.
         package: The argument of its `# @package` header.
+        is_frozen: As the root, it needs no default groups, like the complete config.yaml of a run.
     """
 
     path: Path
@@ -38,6 +40,7 @@ class ConfigFile:
     values: dict[str, Any] = field(default_factory=dict)
     defaults: list[Any] = field(default_factory=list)
     package: str | None = None
+    is_frozen: bool = False
 
     @classmethod
     def read(cls, path: Path) -> ConfigFile:
@@ -73,6 +76,12 @@ class ConfigFile:
         """The line and the node of each key, such as optim, optim.lr and reward.sources[0].path."""
         return dict(_walk(yaml.compose(self.text, yaml.SafeLoader), ""))
 
+    @property
+    def choices(self) -> list[tuple[str, Any, bool]]:
+        """The key and the option of each group in its defaults list, and whether the entry is an override."""
+        items = [item for entry in self.defaults if isinstance(entry, dict) for item in entry.items()]
+        return [(re.sub(r"^(override )?\s*/?", "", str(key)), option, "override " in str(key)) for key, option in items]
+
     def place(self, *keys: str) -> str:
         """FILE:LINE of the first of these keys that the file has; only FILE if it has none."""
         return next((f"{self.path}:{self.nodes[key][0]}" for key in keys if key in self.nodes), str(self.path))
@@ -103,11 +112,14 @@ class SearchPath(Repository):
 
     def __init__(self, own_directories: Sequence[Path]):
         self.own_directories = list(dict.fromkeys(own_directories))
-        self.directories = [*self.own_directories, recipes.conf_dir()]
         self.sources: list[ConfigSource] = []
         self.files: dict[str, ConfigFile] = {}
         self.problems: list[Problem] = []
         self._no_values = OmegaConf.create()  # Hydra needs only the lists, and asks for each file several times
+
+    @property
+    def directories(self) -> list[Path]:
+        return [*self.own_directories, recipes.conf_dir()]
 
     def find(self, name: str) -> Path | None:
         names = [name] if name.endswith(SUFFIXES) else [name + suffix for suffix in SUFFIXES]

@@ -6,15 +6,14 @@ from collections.abc import Callable
 from itertools import product
 from typing import Any, NamedTuple
 
+from rlhf_cli.compat.old_merge import MergeRules
 from rlhf_cli.config.choices import Origin
-from rlhf_cli.config.defaults_list import NO_CHOICE
-from rlhf_cli.config.layers import Layer, Source
+from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.options import Unread
 from rlhf_cli.options.schema.reward import PpoRewardConfig, RewardConfig
-from rlhf_cli.options.schema.upgrade import contains
 
 
 class Switch(NamedTuple):
@@ -52,38 +51,36 @@ ESSENTIAL = ("lora.", "model.")
 INACTIVE = (("optim.min_warmup_steps", 0), (CLIP_HIGH, None))
 
 
-def with_lora_on(origin: Origin) -> tuple[Merged, list[str]]:
-    """Turn LoRA on if the user sets one of its options, but not its switch. Returns the layers, and a note."""
-    merged = origin.merged
-    keys = [key for key in merged.stage.options if key.startswith("lora.") and _own_layer(merged, key)]
-    if not keys or option_in(merged.values, LORA) or _user_decides(origin, LORA):
+def with_lora_on(merged: Merged, rules: MergeRules) -> tuple[Merged, list[str]]:
+    """Turn LoRA on if the user sets one of its options later than its switch. Returns the layers, and a note."""
+    keys = [key for key in merged.stage.options if key.startswith("lora.") and _is_after(merged, key, LORA)]
+    if not keys or option_in(merged.values, LORA) or (merged.position(LORA) and not rules.by_position):
         return merged, []
     note = f"LoRA is on, since {keys[0]} is set; lora=none turns it off"
     return merged.with_options({LORA: True}, min(map(merged.source, keys))), [note]
 
 
-def unread_options(origin: Origin, is_lenient: bool) -> tuple[list[Problem], list[Problem]]:
+def unread_options(merged: Merged, rules: MergeRules, is_lenient: bool) -> tuple[list[Problem], list[Problem]]:
     """Return the errors and the warnings about the user's options whose switch is off. See `Draft.is_lenient`."""
-    merged = origin.merged
     defaults = Merged(merged.stage, [layer for layer in merged.layers if layer.is_default]).values
     errors: list[Problem] = []
     warnings: list[Problem] = []
     for key, (start, switch) in product(merged.stage.options, SWITCHES.items()):
-        if not key.startswith(start) or key == switch.key or not (layer := _own_layer(merged, key)):
+        # The user's own loss may seem to read the upper clipping range, so no choice of a loss silences it.
+        if not (key.startswith(start) and _is_after(merged, key, None if key == CLIP_HIGH else switch.key)):
             continue
         value = option_in(merged.values, key)
         is_default = value == option_in(defaults, key) or (key, value) in INACTIVE
         asks_for_nothing = is_default and not key.startswith(("lora.", LAST_LAYERS))
         if asks_for_nothing or switch.is_on(option_in(merged.values, switch.key)):
             continue
-        if key != CLIP_HIGH and _user_decides(origin, switch.key, layer.source):  # an own loss may seem to read it
-            continue
-        is_essential = key.startswith(ESSENTIAL) or (key == CLIP_HIGH and layer.source is Source.FILE)
+        source = merged.source(key)
+        is_essential = key.startswith(ESSENTIAL) or (key == CLIP_HIGH and source is Source.FILE)
+        is_error = source is Source.ARGUMENT or (is_essential and not (is_lenient or is_default))
+        was_silenced = merged.position(switch.key) and not rules.by_position
         message = f"is only used with {switch.key}{switch.setting}; set that, or remove this option"
-        if layer.source is Source.ARGUMENT:
-            errors.append(Problem(key, message))
-        else:
-            (errors if is_essential and not (is_lenient or is_default) else warnings).append(Unread(key, message))
+        problem = Problem(key, message) if source is Source.ARGUMENT else Unread(key, message)
+        (errors if is_error and not was_silenced else warnings).append(problem)
     return errors, warnings
 
 
@@ -96,7 +93,7 @@ def unread_normalize(config: Any, origin: Origin) -> list[Problem]:
     if not isinstance(reward, RewardConfig) or isinstance(reward, PpoRewardConfig) or not reward.normalizes_models:
         return []
     layer = origin.merged.layer("reward.normalize")
-    is_argument = layer and layer.is_own and layer.source is Source.ARGUMENT
+    is_argument = origin.merged.source("reward.normalize") is Source.ARGUMENT
     is_preset = layer and origin.groups.get("reward") == "normalized" and not layer.section
     if not (is_argument or is_preset) or not reward.sources or any(source.is_model for source in reward.sources):
         return []
@@ -104,17 +101,6 @@ def unread_normalize(config: Any, origin: Origin) -> list[Problem]:
     return [Problem("reward.normalize", f"{wrong}; remove it, and scale the scores in the source or with its weight")]
 
 
-def _own_layer(merged: Merged, key: str) -> Layer | None:
-    layer = merged.layer(key)
-    return layer if layer and layer.is_own and contains(layer.values, key.split(".")) else None
-
-
-def _user_decides(origin: Origin, switch: str, over: Source = Source.FILE) -> bool:
-    """Return whether the user has set a switch, or chosen its preset. A file's top level decides only `over` files."""
-    layer = origin.merged.layer(switch)
-    is_deleted = origin.groups.get(switch.partition(".")[0]) == NO_CHOICE
-    if layer is None or is_deleted:
-        return is_deleted
-    is_set = bool(_own_layer(origin.merged, switch)) or layer.is_deletion or layer.group in origin.groups
-    is_typed = layer.source >= Source.ARGUMENT or layer.group in origin.typed_groups
-    return is_set and (is_typed or layer.is_for_stage or over is Source.FILE)
+def _is_after(merged: Merged, key: str, switch: str | None) -> bool:
+    """Return whether the user sets an option later than its switch, which silences its own and all earlier layers."""
+    return merged.source(key) in USER and merged.position(key) > (merged.position(switch) if switch else 0)

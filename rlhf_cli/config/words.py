@@ -16,9 +16,10 @@ from hydra.errors import HydraException
 
 from rlhf_cli.common.files import MAX_YAML_LEVELS
 from rlhf_cli.common.stage_prefix import with_stage
+from rlhf_cli.config import layers
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
 from rlhf_cli.config.layers import BY_STAGE, FREE_FORM, VARS, Layer, Source, is_json_path, not_a_stage
-from rlhf_cli.config.owners import INPUTS, Skipped, key_of, option_owners, owners_of, shared_input, training_owners
+from rlhf_cli.config.owners import INPUTS, Skipped, key_of, name_its_stage, option_owners, owners_of, training_owners
 from rlhf_cli.config.recipes import default_choices, group_config, options
 from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
@@ -41,15 +42,13 @@ class Words:
     Attributes:
         layers: One for each option, in the order of the arguments. That of ~KEY=VALUE spells VALUE, or else ABSENT.
         added: The keys that have a leading +.
-        groups: Its words about config groups, for Hydra.
-        stage_groups: Those among them that name the stage.
+        groups: Its words about config groups, for Hydra, with their positions.
         skipped: Those that only other stages of the config have.
     """
 
     layers: list[Layer] = field(default_factory=list)
     added: set[str] = field(default_factory=set)
-    groups: list[Override] = field(default_factory=list)
-    stage_groups: list[Override] = field(default_factory=list)
+    groups: list[tuple[Override, int]] = field(default_factory=list)
     skipped: list[Skipped] = field(default_factory=list)
     problems: list[Problem] = field(default_factory=list)
 
@@ -87,9 +86,9 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
             problem = _read(stage, word, search, given, parsed)
         if problem:
             parsed.problems.append(problem)
-    for is_for_stage in (False, True):
-        layers = [layer for layer in parsed.layers if layer.is_for_stage == is_for_stage and not layer.is_deletion]
-        parsed.problems += conflicts(stage, {key: value for layer in layers for key, value in layer.spelled.items()})
+    for position in (layers.SHARED_ARGUMENTS, layers.STAGE_ARGUMENTS):
+        together = [layer for layer in parsed.layers if layer.position == position and not layer.is_deletion]
+        parsed.problems += conflicts(stage, {key: value for layer in together for key, value in layer.spelled.items()})
     return parsed
 
 
@@ -111,12 +110,12 @@ def _skip(word: str, owners: Sequence[StageInfo], search: SearchPath, parsed: Wo
     alone = Words()
     if problem := _read(owners[0], word, search, {key: word.partition("=")[2]}, alone):
         return problem
-    choice = next((str(group.value()) for group in alone.groups if not group.is_delete()), None)
+    choice = next((str(group.value()) for group, _ in alone.groups if not group.is_delete()), None)
     if choice and choice in options(key, owners[0]):
         alone.layers.append(Layer(group_config(key, choice), Source.ARGUMENT))
     values = {name: value for layer in alone.layers for name, value in flatten(layer.values)}
     if len(owners) > 1 and (INPUTS & values.keys() or (choice and key == "model")):
-        return shared_input(word, key, owners)
+        return Problem(key, f"would replace the input of several stages; {name_its_stage(word, owners)}")
     if any(values.get(name, "auto") != "auto" for name in NODE_OPTIONS):
         advice = "set the variables PET_NNODES and NODE_RANK on each node instead, which every stage reads"
         return Problem(key, f"cannot tell a stage without `launch` which node runs it; {advice}")
@@ -213,16 +212,16 @@ def _parse_single_value(argument: _Argument, hint: str) -> Override | Problem:
 
 
 def _layer(stage: StageInfo, key: str, value: Any) -> Layer:
-    return Layer(from_leaves({tuple(canonical(stage, key).split(".")): value}), Source.ARGUMENT, spelled={key: value})
+    values = from_leaves({tuple(canonical(stage, key).split(".")): value})
+    return Layer(values, Source.ARGUMENT, spelled={key: value}, position=layers.SHARED_ARGUMENTS)
 
 
 def _with_deepspeed_file(stage: StageInfo, key: str, text: str, parsed: Words) -> str:
     """Return the key that `deepspeed=FILE.json` stands for. A choice of the group takes back an earlier file."""
     if key != "deepspeed" or text.startswith("{") or "deepspeed.json" not in stage.options:
         return key
-    parsed.layers = [
-        layer for layer in parsed.layers if layer.is_for_stage or not is_json_path(layer.spelled.get("deepspeed.json"))
-    ]
+    files = [layer for layer in parsed.layers if is_json_path(layer.spelled.get("deepspeed.json"))]
+    parsed.layers = [layer for layer in parsed.layers if layer.position == layers.STAGE_ARGUMENTS or layer not in files]
     return "deepspeed.json" if is_json_path(text) else key
 
 
@@ -241,10 +240,9 @@ def _read_for_stage(stage: StageInfo, prefix: str, word: str, search: SearchPath
         return Problem(f"{BY_STAGE}.{name}.{problem.key}".rstrip("."), message)
     parsed.layers += [Layer({BY_STAGE: {name: layer.values}}, Source.ARGUMENT) for layer in alone.layers]
     if other is stage:
-        parsed.layers += [layer._replace(is_for_stage=True) for layer in alone.layers]
+        parsed.layers += [layer._replace(position=layers.STAGE_ARGUMENTS) for layer in alone.layers]
         parsed.added |= alone.added
-        parsed.groups += alone.groups
-        parsed.stage_groups += alone.groups
+        parsed.groups += [(word, layers.STAGE_ARGUMENTS) for word, _ in alone.groups]
     return None
 
 
@@ -252,7 +250,7 @@ def _read_choice(
     stage: StageInfo, prefix: str, key: str, override: Override, text: str, search: SearchPath, parsed: Words
 ) -> Problem | None:
     if override.is_delete():
-        parsed.groups.append(override)
+        parsed.groups.append((override, layers.SHARED_ARGUMENTS))
         return None
     value = override.value()
     choice = value if isinstance(value, str | list) else text  # a file may be named 7 or 1e-4
@@ -268,7 +266,8 @@ def _read_choice(
         yours = f"; your own: {', '.join(own)}" if own else ""
         return Problem(key, f"{unknown_choice(stage.name, group, text)}{yours}")
     adds = "+" if prefix and not is_preset else ""  # +lora=r16 has always meant lora=r16
-    parsed.groups.append(_parse(adds + key, _quoted(choice) if isinstance(choice, str) else text, "list"))
+    override = _parse(adds + key, _quoted(choice) if isinstance(choice, str) else text, "list")
+    parsed.groups.append((override, layers.SHARED_ARGUMENTS))
     return None
 
 

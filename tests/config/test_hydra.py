@@ -370,7 +370,8 @@ def test_a_file_that_nothing_names_is_not_read(project):
     [
         ("defaults: [{optim: llama2}, _self_]\noptim.lr: 0.1", ["optim=fast"], "optim.lr", 0.1),
         ("defaults: [_self_, {data: hh}]\ndata.max_length: 100", [], "data.max_length", 200),
-        ("defaults: [_self_, {lora: none}]\nlora.r: 4", ["+experiment=big.yaml", "~deepspeed"], "lora.r", 4),
+        ("defaults: [_self_, {lora: none}]\nlora.r: 4", ["optim=fast", "~deepspeed"], "lora.r", 4),
+        ("defaults: [_self_, {lora: none}]\nlora.r: 4", ["+experiment=big.yaml", "~deepspeed"], "lora.r", 16),
         ("vars.o: {lr: 0.1, eps: 0.2}\noptim: ${vars.o}", ["optim.eps=0.3", "vars.o.lr=0.4"], "optim.lr", 0.4),
     ],
 )

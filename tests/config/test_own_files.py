@@ -11,6 +11,7 @@ from rlhf_cli import api
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
+from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema import LoraConfig, SftConfig
 from rlhf_cli.options.schema.edits import option_in
@@ -37,14 +38,20 @@ def start(composed, state="new"):
     Path("run/checkpoints/step_00000001").mkdir(parents=True, exist_ok=True)
 
 
-def start_with_0_8(text, words="", stage="sft"):
-    composed = compose(text, f"{words} defaults_of=0.8.0", stage)
+def start_with(release, text, words="", stage="sft"):
+    composed = compose(text, f"{words} defaults_of={release}", stage)
     start(composed._replace(values=composed.values | {"defaults_of": None}))
     choices = json.loads(Path("run/choices.json").read_text())
-    del choices["files"]
+    if release == "0.8.0":
+        del choices["files"]
     choices["given"].remove("defaults_of")
     Path("run/choices.json").write_text(json.dumps(choices))
-    update_manifest(Path("run"), started_by="0.8.0")
+    update_manifest(Path("run"), started_by=release)
+
+
+def write_experiment(entry):
+    Path("experiment").mkdir()
+    Path("experiment/trial.yaml").write_text(f"# @package _global_\ndefaults: [{{{entry}}}]")
 
 
 def keys(problems):
@@ -67,7 +74,15 @@ def keys(problems):
         ("lora: {r: 8}", "~lora.r", False),
         ("", "lora.r=8 lora=none", False),
         ("lora: {r: 8}\nstages: {sft: {lora: none}}", "", False),
-        ("stages: {sft: {lora: none}}", "lora.r=8", False),
+        ("", "lora=none lora.r=8", False),
+        ("lora: none\nlora.r: 8", "", False),
+        ("lora: {enabled: false}\nstages: {sft: {lora.r: 8}}", "~lora", False),
+        ("stages: {sft: {lora: none}}", "lora.r=8", True),
+        ("lora: none\nstages: {sft: {lora: {r: 8}}}", "", True),
+        ("defaults: [{lora: none}, _self_]\nlora: {r: 8}", "", True),
+        ("lora: {enabled: false}", "lora.r=8", True),
+        ("", "stages.sft.lora.r=8 lora.enabled=false", True),
+        ("", "~lora stages.sft.lora.r=8", True),
         ("stages: {rm: {lora: {r: 8}}}", "", False),
     ],
 )
@@ -82,6 +97,50 @@ def test_an_override_with_null_turns_inherited_lora_off():
     assert not compose("defaults: [base, {override lora: null}, _self_]").config.lora.enabled
 
 
+def test_the_users_own_preset_keeps_its_place_but_decides_the_switch():
+    Path("lora").mkdir()
+    Path("lora/small.yaml").write_text("enabled: true")
+    Path("lora/full.yaml").write_text("enabled: false\nr: 2")
+    write_experiment("override /lora: full")
+    for word in ("+experiment=trial", "lora=full"):
+        lora = compose("defaults: [{lora: small}, _self_]\nlora.r: 8", word).config.lora
+        assert (lora.enabled, lora.r) == (False, 8)
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "suffix"),
+    [
+        ("lora.r: 8", "", "True"),
+        ("lora: none", "lora.r=8", "True"),
+        ("lora.r: 8", "lora=none", "False"),
+        ("lora.r: 8", "defaults_of=0.9.0", "False"),
+    ],
+)
+def test_a_reference_sees_the_switch_that_an_option_turns_on(text, words, suffix):
+    assert compose(text, f"{words} run_dir=lora_${{lora.enabled}}").config.run_dir == f"lora_{suffix}"
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "errors"),
+    [
+        ("lora: r16", "lora: null", ["lora"]),
+        ("data.columns.prompt: q", "data: {columns: ~}", ["data.columns"]),
+        ("generation.stop: [a]", "generation.stop: null", ["generation.stop"]),
+        ("lora: r16", "lora:", []),
+        ("train.seed: 3", "deepspeed: null", []),
+    ],
+)
+def test_a_written_null_is_rejected_if_it_would_have_to_clear_a_section(earlier, later, errors):
+    text = f"{earlier}\nstages:\n  sft:\n    {later}\n"
+    assert compose(text, "defaults_of=0.9.0").values == compose(earlier, "defaults_of=0.9.0").values
+    if errors:
+        with pytest.raises(ConfigError, match=r"own\.yaml:4") as raised:
+            compose(text)
+        assert keys(raised.value.problems) == errors
+    else:
+        assert compose(text).values == compose(earlier).values
+
+
 @pytest.mark.parametrize(
     ("text", "words", "errors", "warnings"),
     [
@@ -90,7 +149,9 @@ def test_an_override_with_null_turns_inherited_lora_off():
         ("model.trainable.last_layers: 2", "model.trainable.mode=all", [], []),
         ("model.trainable.last_layers: 2", "defaults_of=0.8.0", [], ["model.trainable.last_layers"]),
         ("lora: {r: 8}", "defaults_of=0.8.0", [], ["lora.r"]),
-        ("lora: {enabled: false}", "lora.r=8", ["lora.r"], []),
+        ("lora: none\nstages: {sft: {lora.r: 8}}", "defaults_of=0.9.0", [], ["lora.r"]),
+        ("stages: {sft: {lora: none}}", "lora.r=8 defaults_of=0.9.0", [], ["lora.r"]),
+        ("logging.wandb: false\nstages: {sft: {logging.wandb_project: mine}}", "", [], ["logging.wandb_project"]),
         ("logging: {wandb_project: mine}", "", [], ["logging.wandb_project"]),
         ("logging: {wandb_project: mine, wandb: false}", "", [], []),
         ("optim: noam", "optim.min_lr_ratio=0.2", ["optim.min_lr_ratio"], []),
@@ -251,7 +312,7 @@ def test_a_file_without_the_inputs_only_adds_to_a_run():
 
 
 def test_a_branch_trains_the_same_weights_as_its_parent():
-    start_with_0_8("lora.r: 8", LEARNED, "ppo")
+    start_with("0.8.0", "lora.r: 8", LEARNED, "ppo")
     branch = compose("lora.r: 8", "ppo.continue_from=run run_dir=branch", "ppo")
     assert (branch.config.lora.enabled, branch.problems, keys(branch.unread)) == (False, [], ["lora.r"])
 
@@ -277,7 +338,33 @@ def test_a_list_replaces_the_stored_one_and_an_index_edits_it(monkeypatch):
     ],
 )
 def test_a_run_of_0_8_0_keeps_the_meaning_of_its_command(text, words, key, value, resume):
-    start_with_0_8(text, words)
+    start_with("0.8.0", text, words)
     composed = compose(text, f"{words} resume={resume}")
     assert (option_in(composed.values, key), composed.problems) == (value, [])
     assert job.plan_for(composed).state == "unfinished"
+
+
+@pytest.mark.parametrize("resume", ["auto", "redo"])
+@pytest.mark.parametrize(
+    ("text", "words", "is_on"),
+    [
+        ("lora: none\nstages: {sft: {lora: {r: 8}}}", "", False),
+        ("stages: {sft: {lora: none}}", "lora.r=8", False),
+        ("lora: none", "+experiment=trial", False),
+        ("lora: r16\nstages: {sft: {lora: null}}", "", True),
+    ],
+)
+def test_a_run_of_0_9_0_keeps_its_weights_and_warns_of_the_later_setting(text, words, is_on, resume):
+    write_experiment("override /lora: r16")
+    start_with("0.9.0", text, words)
+    composed = compose(text, f"{words} resume={resume}")
+    assert (composed.config.lora.enabled, composed.problems) == (is_on, [])
+    assert job.plan_for(composed).state == "unfinished"
+    assert "lora" in str(composed.unread)
+
+
+def test_a_run_of_0_9_0_whose_command_means_the_same_gets_no_warning():
+    text = "lora.r: 8\ndeepspeed.json.started: ${now:%f}"
+    start_with("0.9.0", text)
+    composed = compose(text)
+    assert (composed.config.lora.enabled, composed.unread) == (True, [])
