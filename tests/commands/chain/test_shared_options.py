@@ -9,8 +9,10 @@ from rlhf_cli.cli import main
 from rlhf_cli.commands.chain.check import check_chain
 from rlhf_cli.commands.chain.command import split_stages
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.show import show_config
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import flatten
+from tests.support.configs_guide import write_guide_files
 
 CHAIN = ["sft", "rm", "merge-lora", "ppo", "raft"]
 TRAINING = ["sft", "rm", "ppo", "raft"]
@@ -139,6 +141,23 @@ def test_a_merge_skips_an_own_preset_unless_it_is_global(tmp_path):
 @pytest.mark.parametrize("word", ["train.sede=2", "launch=slrum", "model.path=x", "model.revision=x", "ppo.lag=1"])
 def test_a_merge_rejects_typos_inputs_and_the_options_of_single_stages(word):
     assert [problem.key for problem in compose_stage("merge-lora", [word]).problems] == [word.partition("=")[0]]
+
+
+@pytest.mark.parametrize("stage", ["evaluate", "merge-lora"])
+def test_a_stage_without_training_accepts_the_guides_shared_file(stage, tmp_path):
+    write_guide_files(tmp_path)
+    (tmp_path / "own.yaml").write_text("defaults: [common, {lora: qlora}, _self_]")
+    composed = compose_stage(stage, [f"conf={tmp_path}/own.yaml"])
+    assert (composed.problems, composed.values) == ([], compose_stage(stage, []).values)
+    assert [warning.partition(":")[0] for warning in composed.draft.ignored] == ["deepspeed", "train.seed"]
+
+
+@pytest.mark.parametrize("line", ["train.sede: 2", "model.path: x", "data: hh", "data.validation_split_percentage: 5"])
+def test_an_evaluation_rejects_typos_and_what_would_change_its_inputs(line, tmp_path):
+    (tmp_path / "own.yaml").write_text(line)
+    for word in (f"conf={tmp_path}/own.yaml", line.replace(": ", "=")):
+        with pytest.raises(ConfigError, match=line.partition(":")[0]):
+            show_config("evaluate", [word])
 
 
 def test_the_chain_names_the_stages_of_an_option_that_a_training_stage_skips(new_project, run_sh, capsys):

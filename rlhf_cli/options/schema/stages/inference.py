@@ -175,6 +175,7 @@ EVALUATE = StageInfo(
         "reward.",
     ),
     inputs=(ModelInput("evaluate.policies", "policy"),),
+    skips_training_options=True,
 )
 ANNOTATE = StageInfo(
     "annotate",
