@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from rlhf_cli.common.files import digest_tree, read_yaml, write_json
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.notices import Notice
+from rlhf_cli.data.prepare.conversations import with_conversations_read
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.distributed import checkpoint, zero_state
 from rlhf_cli.distributed.device import device_or_cpu
@@ -128,6 +129,8 @@ def _as_recorded(bundle: TokenizerBundle, manifest: Mapping[str, Any]) -> Tokeni
     """Restore the choices that depend on the run's data, which is not read again."""
     if manifest.get("template") == "none" and bundle.template.name != "none":  # a reward model for plain text
         bundle = bundle._replace(template=TEMPLATES["none"])
+    if (has_read := (manifest.get("template_options") or {}).get("has_read")) is not None:
+        bundle = bundle._replace(template=with_conversations_read(bundle.template, has_read))
     has_images = any(source.get("images") for source in manifest.get("data") or [])
     return bundle._replace(has_images=has_images, trained_on=manifest.get("trained_on"))
 

@@ -80,6 +80,7 @@ def test_rows_and_counts(run: Run, tmp_path: Path) -> None:
     (info,) = found.info
     assert len(info.pop("digest")) == 32
     assert info == {
+        "conversations": [],
         "path": str(tmp_path / "a.jsonl"), "formats": ["text_only"], "rows": 4, "kept": 2,
         "dropped": {"empty": 1, "duplicate": 1}, "overlong": {}, "sequences": 2, "tokens": lengths.sum(),
         "trained_tokens": lengths.sum() - 2, "other_columns": [],

@@ -19,7 +19,6 @@ from peft import get_peft_model_state_dict
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.trained_format import TRAINED_ON
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
@@ -73,11 +72,9 @@ def _write_supervised(config: SupervisedConfig, folder: Path) -> dict[str, Any]:
     config, _ = start_dry_run(config)
     folder.mkdir(parents=True)
     bundle = load_tokenizer_bundle(config, folder.parent, None)
-    labels = ()
-    if config.HAS_SCORE_HEAD:
-        data = prepare_rows(config.data, bundle, print_wrapped)
-        bundle = bundle.as_applied(config, data)
-        labels = data.labels
+    data = prepare_rows(config.data, bundle, lambda line: None)  # its dry run has described them
+    bundle = bundle.as_applied(config, data)
+    labels = data.labels if config.HAS_SCORE_HEAD else ()
     architecture = model_config(config, bundle, labels or None)
     if config.has_pooled_head:
         setattr(architecture, POOLED, True)

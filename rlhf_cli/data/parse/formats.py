@@ -349,7 +349,7 @@ def other_columns(row: rows.Row, format: str, parsed: rows.ParsedRow) -> list[st
 
 
 def _hh_or(format: str, values: Mapping[str, Any]) -> str:
-    """Whole transcripts are dialogues, but LMFlow trains on every token of a single text with its marks."""
+    """Whole transcripts are conversations, but LMFlow trains on every token of a single text with its marks."""
     telling = {"paired": ("chosen", "rejected"), "text_only": ("text",)}.get(format, ())
     texts = [values[find_column(values, name) or ""] for name in telling]
     if not (texts and all(map(is_hh, texts))):

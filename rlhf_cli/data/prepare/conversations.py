@@ -8,6 +8,7 @@ from typing import Any
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.builtin_templates import NONE, PROMPTS, TRANSCRIPTS, TURNS, Template
+from rlhf_cli.data.render.templates import kinds_by_format
 from rlhf_cli.data.rows import Message
 from rlhf_cli.options.schema.data import TemplatedSourceConfig
 
@@ -58,19 +59,26 @@ def warn_of_other_format(data: TemplatedSourceConfig, template: Template, infos:
             )
 
 
-def trained_entries(data: TemplatedSourceConfig, template: Template, infos: Sequence[Info]) -> dict[str, Any]:
-    """Return the manifest's entries for the template and the data of a run that trains on these sources."""
+def trained_template(data: TemplatedSourceConfig, template: Template, infos: Sequence[Info]) -> Template:
+    """Return the template to record and to save for a model that is trained on these sources."""
     sources = _with_conversations(infos)
     digests = {digest for info in sources for digest in info.get("system_digests", [""])}
     if sources:
         is_needed = len(digests) == 1 and digests != {system_digest(template.system_prompt)}
         template = template._replace(row_system=digests.pop() if is_needed else "")
-    if template.jinja == NONE:
-        kinds = _as_rendered(template, {kind for info in sources for kind in info["conversations"]})
-        if data.template == "none" and any("conversation" in info["formats"] for info in sources):
-            kinds.add(TURNS)  # the user has chosen to join messages, however few
-        template = template._replace(has_read=tuple(sorted({*template.has_read, *kinds})))
-    return {**template.manifest_entries, "data": infos}
+    if template.jinja != NONE:
+        return template
+    kinds = _as_rendered(template, {kind for info in sources for kind in info["conversations"]})
+    from_old_cache = [info for info in infos if "conversations" not in info]
+    kinds |= {*template.has_read, *kinds_by_format(from_old_cache, template.keeps_transcripts)}
+    if data.template == "none" and any("conversation" in info["formats"] for info in sources):
+        kinds.add(TURNS)  # the user has chosen to join messages, however few
+    return with_conversations_read(template, kinds)
+
+
+def with_conversations_read(template: Template, kinds: Collection[str]) -> Template:
+    """For `none`. A model that has read only plain text gets no system prompt."""
+    return template._replace(has_read=tuple(sorted(kinds)), system_prompt=template.system_prompt if kinds else "")
 
 
 def _with_conversations(infos: Sequence[Info]) -> list[Info]:
@@ -78,5 +86,6 @@ def _with_conversations(infos: Sequence[Info]) -> list[Info]:
 
 
 def _as_rendered(template: Template, kinds: Collection[str]) -> set[str]:
-    """A default system prompt is one more turn."""
-    return {TURNS if kind == PROMPTS and template.system_prompt else kind for kind in kinds}
+    """A default system prompt is one more turn, and a transcript without its marks is just turns."""
+    is_joined = {PROMPTS: bool(template.system_prompt), TRANSCRIPTS: template.drops_marks}
+    return {TURNS if is_joined.get(kind) else kind for kind in kinds}

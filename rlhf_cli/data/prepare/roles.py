@@ -11,12 +11,15 @@ from rlhf_cli.data.parse.fields import MESSAGE_FIELDS, Fields, is_hh
 from rlhf_cli.data.parse.formats import SHAPES
 from rlhf_cli.data.parse.layouts import standard_row
 from rlhf_cli.data.parse.transcripts import has_lmflow_marks
+from rlhf_cli.data.prepare.conversations import conversation_kind
 from rlhf_cli.data.prepare.examples import file_format
 from rlhf_cli.data.read.sources import Source, open_sources, read_files
+from rlhf_cli.data.render.builtin_templates import TURNS
 from rlhf_cli.data.render.templates import TEXT_FORMATS
 from rlhf_cli.data.rows import TRANSCRIPT, Row, RowError
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
+from rlhf_cli.options.schema.data import PromptSourceConfig
 
 ROWS_PER_FILE = 100
 # "columns" are strings with a system message or a history. "transcript" and "hh" name the template with their marks.
@@ -47,11 +50,11 @@ def _file_spellings(data: SourceConfig, source: Source, rows: Iterable[Row | Row
         if format in TEXT_FORMATS:
             return
         with suppress(RowError):
-            yield from _row_spelling(Fields(*row), format)
+            yield from _row_spelling(Fields(*row), format, isinstance(data, PromptSourceConfig))
 
 
-def _row_spelling(fields: Fields, format: str) -> Iterator[Spelling]:
-    """Yield nothing for a pair of plain texts."""
+def _row_spelling(fields: Fields, format: str, is_prompt: bool) -> Iterator[Spelling]:
+    """Yield nothing for a pair of plain texts. A prompt of one message has no turns, so it counts as a string."""
     names = [TRANSCRIPT] if TRANSCRIPT in fields else []  # an output file repeats a transcript as messages
     names += ["prompt"] if fields.has_hh_prompt else []
     names += [name for name in ("chosen", "text") if format == "hh" and name in fields and is_hh(fields.value(name))]
@@ -60,7 +63,8 @@ def _row_spelling(fields: Fields, format: str) -> Iterator[Spelling]:
         return
     required = SHAPES[format][0] if format in SHAPES else set()
     columns = required.intersection(MESSAGE_FIELDS) | {"prompt" if "prompt" in fields else "messages"}
-    if any(isinstance(fields.value(name), list | dict) for name in sorted(columns) if name in fields):
+    lists = [name for name in sorted(columns) if name in fields and isinstance(fields.value(name), list | dict)]
+    if lists and (not is_prompt or any(conversation_kind(fields.messages(name)) == TURNS for name in lists)):
         yield "messages"
-    elif "prompt" in fields:
+    elif lists or "prompt" in fields:
         yield "columns" if "system" in fields or fields.history() else "strings"

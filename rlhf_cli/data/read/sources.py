@@ -199,9 +199,8 @@ class Source:
         for name in ("images", "image_tokens", "images_digest", "longest", "cell_types", "warnings", "template_notes"):
             if not info[name]:
                 del info[name]
-        for name in ("conversations", "system_digests"):
-            if not any(info[name]):
-                del info[name]
+        if not any(info["system_digests"]):
+            del info["system_digests"]
         if self.hub_id is not None and (commit := hub.commit_of(self.hub)):
             info["commit"] = commit
         return info

@@ -24,6 +24,7 @@ PROMPTS = (
     "data.prompt_tokens",
     "data.max_prompt_length",
     "data.template",
+    "data.system_prompt",
     "data.chat_template_kwargs",
     "data.add_special_tokens",
 )

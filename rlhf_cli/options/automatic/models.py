@@ -39,7 +39,7 @@ def restate_template(inputs: Inputs) -> ChosenValues:
     if name in ("tokenizer", "file"):  # a run saves a template from a file in its tokenizer
         return ChosenValues({"data.template": "tokenizer"}, "the model's own template")
     if name in ("chatml", "transcript", "hh"):
-        return ChosenValues({"data.template": name}, "the model was trained with it, or has no template for turns")
+        return ChosenValues({"data.template": name}, "the model's own, or the one that marks this data's turns")
     return ChosenValues({"data.template": name}, "the model was trained with it")
 
 

@@ -110,7 +110,7 @@ class TemplatedSourceConfig(SourceConfig):
     system_prompt: str | None = opt(
         None,
         "system message of every conversation without its own, saved as the default of the model's chat template;"
-        " null = that of the model; '' = remove that",
+        " null = keep the model's default; '' = remove it",
     )
     chat_template_kwargs: dict[str, Any] = opt(
         {},

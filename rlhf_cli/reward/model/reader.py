@@ -97,7 +97,7 @@ class ModelReader:
             self.expect_images()
         reserved = reserved_texts(self.encoder) if self.encoder and self.has_images else []
         texts = [self._as_read(text, reserved) for text in texts]
-        self._warn_of_missing_marks(texts)
+        self._warn_of_other_format(texts)
         try:
             if self.encoder is None:
                 as_pair = self.config.type == "model"
@@ -109,13 +109,18 @@ class ModelReader:
         except DataError as error:
             raise DataError(f"{error}; choose another template with the reward source's `template`") from error
 
-    def _warn_of_missing_marks(self, texts: Sequence[ScoredText]) -> None:
-        """An encoder's input names the roles."""
-        if self.encoder is None or self.config.template != "auto" or self.template.jinja != NONE:
+    def _warn_of_other_format(self, texts: Sequence[ScoredText]) -> None:
+        prompts = [text.prompt for text in texts if text.prompt and not isinstance(text.prompt, str)]
+        if self.encoder is None or self.config.template != "auto" or not prompts:  # an encoder's input names the roles
             return
-        kinds = {conversation_kind(text.prompt) for text in texts if not isinstance(text.prompt, str)}
-        if problem := missing_marks(self.template, kinds, f"{self.info.key}.template"):
+        if problem := missing_marks(self.template, set(map(conversation_kind, prompts)), f"{self.info.key}.template"):
             notify("other_format", f"reward source {self.name!r}: {problem}")
+        if self.template.row_system and not any(prompt[0].role in ("system", "developer") for prompt in prompts):
+            notify(
+                "other_format",
+                f"reward source {self.name!r} was trained with the same system message in every row, but these prompts"
+                " have none. Add it to the rows, or train the reward model with data.system_prompt",
+            )
 
     def _as_read(self, text: ScoredText, reserved: Sequence[str]) -> ScoredText:
         text = as_conversation(text, self.marks)

@@ -12,7 +12,6 @@ from statistics import fmean
 from torch import Tensor
 
 from rlhf_cli.common.stats.means import ratio_of
-from rlhf_cli.data.prepare.conversations import trained_entries
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
@@ -101,7 +100,8 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         text = load_rows(text_settings(config), bundle, run, "data")
         bundle = for_data(bundle, text, config)
         prompts = prompts_of(text, config, bundle)
-        run.update_manifest(**trained_entries(config.data, bundle.template, text.info))
+        bundle = bundle.as_trained(config.data, text.info)
+        run.update_manifest(**bundle.template.manifest_entries, data=text.info)
         record_rows(text, run)
     check_teacher(config, bundle)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.renderer import TemplateRefusal
-from rlhf_cli.data.render.templates import Template, render, resolve_template
+from rlhf_cli.data.render.templates import Template, describe, render, resolve_template
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -40,7 +40,8 @@ def check_teacher(config: DistillConfig, bundle: TokenizerBundle) -> None:
                 " from `rlhf generate`"
             )
         template = resolve_template("auto", artifact.manifest or None, tokenizer)
-        template = template._replace(arguments=bundle.template.arguments, system_prompt=bundle.template.system_prompt)
+        system_prompt = template.system_prompt or bundle.template.system_prompt
+        template = template._replace(arguments=bundle.template.arguments, system_prompt=system_prompt)
         if enable_loss(meta_model(policy_config(teacher, config.model))).path == "logits":
             raise ModelError(
                 f"{named} computes its logits in an unknown way, so they cannot be recovered from its hidden states;"
@@ -49,9 +50,9 @@ def check_teacher(config: DistillConfig, bundle: TokenizerBundle) -> None:
     if template.name != "none" and _rendered(template, tokenizer) != _rendered(bundle.template, bundle.tokenizer):
         notify(
             "teacher_template",
-            f"the teacher reads prompts in the student's chat template ({bundle.template.name}), which"
-            f" differs from its own ({template.name}), so it may predict poorly. Set data.template to the teacher's,"
-            " by name or as a .jinja file",
+            f"the teacher reads prompts in the student's chat template, {describe(bundle.template)}, which differs"
+            f" from its own, {describe(template)}, so it may predict poorly. Set data.template to the teacher's, by"
+            " name or as a .jinja file, and likewise data.system_prompt",
         )
 
 

@@ -9,7 +9,6 @@ from typing import TypeVar
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
-from rlhf_cli.data.prepare.conversations import trained_entries
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
@@ -55,7 +54,8 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
         protocol = ToolProtocol(bundle.tokenizer, bundle.template)
         run.say(f"agent: {agent}" if agent else toolbox.describe(protocol.format.name))
     prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
-    run.update_manifest(**trained_entries(config.data, bundle.template, prompts.info))
+    bundle = bundle.as_trained(config.data, prompts.info)
+    run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
     for option in config.kl_biases:
         notify("biased_kl", f"with {option}, responses are not sampled from the policy itself, so KL is biased")
     return for_data(bundle, prompts, config), prompts

@@ -8,12 +8,15 @@ import pytest
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.data.prepare.conversations import trained_template
 from rlhf_cli.data.prepare.roles import spellings
+from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.options.automatic.composed import PlannedCommand, planning
-from rlhf_cli.options.schema import DataConfig
+from rlhf_cli.options.schema import DataConfig, PromptDataConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.training.run.data.inputs import load_tokenizer_bundle
+from rlhf_cli.training.plan.rl.sources import find_paths
+from rlhf_cli.training.run.data.inputs import load_policy_bundle, load_tokenizer_bundle
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.notices import record_notices
 from tests.support.stage_cases import compose, rm_words, words, words_from, write_rows
@@ -133,11 +136,24 @@ def test_a_run_and_its_model_keep_their_template(name, expected, models, train, 
         assert planned_template(models, "sft", "base") == "none"
 
 
-def test_a_shared_template_does_not_reach_a_reward_model_for_plain_text(models, train, tmp_path):
+@pytest.mark.parametrize(("prompt", "expected"), [([ASKED], "strings"), ([ASKED, YES, ASKED], "messages")])
+def test_a_prompt_of_one_message_has_no_turns(prompt, expected, tmp_path):
+    assert spellings(PromptDataConfig(**data_keys(tmp_path, [{"prompt": prompt}]))) == {expected}
+
+
+def test_tokens_from_the_cache_of_an_earlier_release_keep_what_the_model_has_read():
+    template = trained_template(DataConfig(path="rows"), TEMPLATES["none"], [{"formats": ["hh"]}])
+    assert template.has_read == ("transcripts",)
+
+
+@pytest.mark.parametrize(
+    "shared", [{"data__template": "chatml"}, {"data__template": "auto", "data__system_prompt": "x"}]
+)
+def test_a_shared_format_does_not_reach_a_reward_model_for_plain_text(shared, models, train, tmp_path):
     data = write_rows(tmp_path / "texts.jsonl", [{"chosen": f"Yes {n}", "rejected": f"No {n}"} for n in range(8)])
-    options = words_from(models / "base", rm_words(data, data__template="chatml", train__max_steps=1))
+    options = words_from(models / "base", rm_words(data, train__max_steps=1, **shared))
     run = train("run", options, case="tests.support.stage_cases:run_rm")
-    assert open_reward(run).score(["Yes "], ["1"]) == open_reward(run, template="none").score(["Yes "], ["1"])
+    assert open_reward(run).score(["Yes"], [" 1"]) == pytest.approx(open_reward(run).score(None, ["Yes 1"]))
 
 
 def test_a_reward_model_that_read_transcripts_without_a_template_warns_of_other_prompts(models, train, tmp_path):
@@ -153,6 +169,27 @@ def test_a_reward_model_that_read_transcripts_without_a_template_warns_of_other_
     assert not warnings
     assert open_reward(run).score(["Hi"], ["Yes"]) != marked
     assert "template=transcript" in warnings[0]
+
+
+def test_a_reward_model_misses_the_system_message_of_all_its_rows(models, train, tmp_path):
+    rows = [{"system": "Be kind.", "prompt": f"Hi {n}", "chosen": "Yes", "rejected": "No"} for n in range(8)]
+    options = words_from(models / "base", rm_words(write_rows(tmp_path / "pairs.jsonl", rows), train__max_steps=1))
+    reward = open_reward(train("run", options, case="tests.support.stage_cases:run_rm"))
+    warnings = record_notices()
+    reward.score([[{"role": "system", "content": "Be kind."}, ASKED]], ["Yes"])
+    assert not warnings
+    reward.score(["Hi"], ["Yes"])
+    assert "data.system_prompt" in warnings[0]
+
+
+def test_the_reference_may_lack_the_template_that_the_prompts_give_the_policy(models, train, tmp_path):
+    run = train("run", words(write_rows(tmp_path / "texts.jsonl", [{"text": "Hi"}] * 8), data__template="auto"))
+    prompts = write_rows(tmp_path / "prompts.jsonl", [{"prompt": [ASKED, YES, ASKED]}])
+    options = (f"model.path={run}", f"ppo.ref={run}", f"data.path={prompts}", "reward.sources=[{type: math}]")
+    config = compose("ppo", options).config
+    bundle = load_policy_bundle(config)
+    assert bundle.template.name == "chatml"
+    assert find_paths(config, bundle)[1] == str(run / "model")
 
 
 def test_the_card_and_the_guide_give_pipeline_the_template_and_stops_of_an_adapter(models, train, tmp_path):

@@ -81,7 +81,13 @@ def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, s
         return policy, reference.path
     # Its EOS may differ; see training/run/model/end_tokens.py.
     path = reference.adapter or reference.path
-    differs = token_mismatch(bundle, path, None, config.model.trust_remote_code, with_roles=False)
+    # This run's data may give both their first template.
+    lacks_template = (
+        config.data.template == "auto" and find(path).template == find(str(config.model.path)).template == "none"
+    )
+    differs = token_mismatch(
+        bundle, path, None, config.model.trust_remote_code, with_roles=False, allows_none=lacks_template
+    )
     if differs:
         raise ModelError(f"{config.models.reference_key}: {wanted} {differs}; KL compares the two token by token")
     return policy, reference.path

@@ -23,19 +23,21 @@ from rlhf_cli.training.run.session import Run
 FIRST_TEMPLATES = ("chatml", "transcript", "hh")
 
 
-def with_first_template(config: SupervisedConfig | RlConfig, none: Template, run: Run | None) -> TemplatedSourceConfig:
+def with_first_template(
+    config: SupervisedConfig | RlConfig, current: Template, run: Run | None
+) -> TemplatedSourceConfig:
     """Return `config.data` for a model without a template. All ranks call it.
 
     Args:
-        none: The template that the model has so far.
+        current: `none`, with what the model has read so far.
         run: None in a dry run.
     """
     if config.data.template != "auto" or not config.release_rules.marks_roles:
         return config.data
     if run is None:
-        name = _first_template(config, none, planned_command.get(PlannedCommand()).resumed)
+        name = _first_template(config, current, planned_command.get(PlannedCommand()).resumed)
     else:
-        name = from_main(lambda: _first_template(config, none, run.run_dir))
+        name = from_main(lambda: _first_template(config, current, run.run_dir))
     options: Any = config.data
     return replace(options, template=name) if name in FIRST_TEMPLATES else config.data
 
@@ -46,7 +48,7 @@ def has_unused_template(config: SupervisedConfig, tokenizer: Any) -> bool:
     return is_kept and config.data.template == "auto" and trained_on(find(str(config.model.path))) == "text"
 
 
-def _first_template(config: SupervisedConfig | RlConfig, none: Template, run_dir: Path | None) -> str:
+def _first_template(config: SupervisedConfig | RlConfig, current: Template, run_dir: Path | None) -> str:
     """A resumed run and a branch keep their template. A checkpoint is thus readable without its data."""
     parent = config.models.continued_run if isinstance(config, RlConfig) else None
     for started in filter(None, (run_dir, Path(parent).expanduser() if parent else None)):
@@ -60,23 +62,24 @@ def _first_template(config: SupervisedConfig | RlConfig, none: Template, run_dir
     can_teach = isinstance(config, SupervisedConfig) and config.TEACHES_TEMPLATE and not has_head
     if not config.release_rules.marks_turns:
         return "chatml" if can_teach and not found.template and "messages" in spellings(config.data) else "none"
-    if TURNS in none.has_read:
+    if TURNS in current.has_read:
         return "none"
-    name = _marking_template(config.data, none)
-    reads_joined = bool(none.has_read) or (has_head and not found.template)
-    is_new_format = name == "chatml" or none.drops_marks
-    return "none" if reads_joined and is_new_format and not can_teach else name
+    name = _marking_template(config.data, current)
+    has_format = current.has_read or (has_head and not found.template)  # a published head has one, too
+    keeps_tokens = name != "chatml" and current.keeps_transcripts
+    return name if can_teach or keeps_tokens or not has_format else "none"
 
 
-def _marking_template(data: TemplatedSourceConfig, none: Template) -> str:
+def _marking_template(data: TemplatedSourceConfig, current: Template) -> str:
     found = spellings(data)
-    if found and none.has_read == (TRANSCRIPTS,):
+    if found and current.has_read == (TRANSCRIPTS,):
         return "transcript"
     if "messages" in found:
         return "chatml"
-    if own_marks := found & {"transcript", "hh"}:
-        return max(own_marks)
-    system_prompt = none.system_prompt if data.system_prompt is None else data.system_prompt
+    for own_marks in ("transcript", "hh"):
+        if own_marks in found:
+            return own_marks
+    system_prompt = current.system_prompt if data.system_prompt is None else data.system_prompt
     return "chatml" if "columns" in found or (found and system_prompt) else "none"
 
 

@@ -17,7 +17,7 @@ from rlhf_cli.compat.old_data import options_as_started
 from rlhf_cli.compat.score_tokens import token_as_started
 from rlhf_cli.compat.transcripts import template_as_started
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
-from rlhf_cli.data.prepare.conversations import trained_entries, warn_of_other_format
+from rlhf_cli.data.prepare.conversations import trained_template, warn_of_other_format
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
@@ -94,12 +94,16 @@ class TokenizerBundle(NamedTuple):
 
     def as_applied(self, config: SupervisedConfig, data: Dataset) -> TokenizerBundle:
         """The bundle with the template to record for a model that is trained on this data."""
-        if not (config.HAS_SCORE_HEAD and isinstance(data, PreparedComparisons)):
-            return self
-        format = format_of(data, self.template, self.tokenizer)
-        return self._replace(
-            template=applied_template(config, format, self.template, self.tokenizer), trained_on=format
-        )
+        bundle = self
+        if config.HAS_SCORE_HEAD and isinstance(data, PreparedComparisons):
+            format = format_of(data, self.template, self.tokenizer)
+            template = applied_template(config, format, self.template, self.tokenizer)
+            bundle = self._replace(template=template, trained_on=format)
+        return bundle.as_trained(config.data, data.info)
+
+    def as_trained(self, data: TemplatedSourceConfig, infos: list[dict[str, Any]]) -> TokenizerBundle:
+        """The bundle whose template tells later stages about the conversations in these sources."""
+        return self._replace(template=trained_template(data, self.template, infos))
 
 
 def load_tokenizer_bundle(
@@ -241,7 +245,7 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
     bundle = load_tokenizer_bundle(config, run.run_dir, run)
     data = load_rows(config.data, bundle, run, "data")
     bundle = bundle.as_applied(config, data)
-    run.update_manifest(**trained_entries(config.data, bundle.template, data.info), trained_on=bundle.trained_on)
+    run.update_manifest(**bundle.template.manifest_entries, trained_on=bundle.trained_on, data=data.info)
     if isinstance(data, PreparedComparisons):
         held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
         run.say(f"{data.kind}: {len(data.train)} to train on, {held_out}")
@@ -272,7 +276,7 @@ def describe_template(bundle: TokenizerBundle, data: Dataset) -> str:
         has_dialogues = data.templated
         line += "" if has_dialogues else "; rows without a prompt are read as plain text"
     if template.name == "none" and has_dialogues:
-        line += "; nothing is added between prompt and response (data.template=hh, chatml or alpaca adds marks)"
+        line += "; it adds nothing between prompt and response (data.template=hh, chatml or alpaca does)"
     return line
 
 
