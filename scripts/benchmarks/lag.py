@@ -87,6 +87,7 @@ def review_settings(runs: Path, method: str, lag: int) -> dict[str, Any]:
     return {
         "model.path": runs / "sft",
         "lora.alpha": 128,
+        **({"optim.lr": 1.8e-4, "ppo.critic_lr": 2.3e-4} if method == "ppo" else {}),  # alpha already multiplies it
         "data.path": runs.parent / "data/prompts.jsonl",
         "data.eval_path": runs.parent / "data/test.jsonl",
         "reward.sources": f"[{{path: {runs / 'rm_merged'}}}]",

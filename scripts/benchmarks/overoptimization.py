@@ -109,6 +109,8 @@ def train(options: argparse.Namespace, models: Path, rule: str, seed: int) -> Pa
     else:
         arguments += [f"ppo.num_iterations={task.num_iterations}", "ppo.rollout_batch_size=32"]
         arguments += ["ppo.keep_final_state=false"]
+    if command == "ppo":  # GRPO's default rate, since the high alpha already multiplies it
+        arguments += ["optim.lr=1.8e-4", "ppo.critic_lr=2.3e-4"]
     run_dir = models / "_".join([rule, *options.set, f"seed{seed}"]).replace("=", "-")
     arguments += [f"model.path={models}/sft", f"data.path={data}", f"reward.sources=[{', '.join(sources)}]"]
     arguments += ["lora=r16", "lora.alpha=128", f"generation.max_new_tokens={task.max_new_tokens}"]

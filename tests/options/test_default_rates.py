@@ -42,6 +42,25 @@ def test_the_rate_of_a_critic_follows_its_own_width():
     assert (config.optim.lr, config.ppo.critic_lr) == pytest.approx((3e-5, 3e-5 * 576 / 4096))
 
 
+@pytest.mark.parametrize(
+    ("command", "width", "rate"),
+    [
+        ("ppo lora=r16", 144, 1.2e-3),
+        ("ppo lora=r16", 576, 5.4e-4),
+        ("ppo lora=r16", 768, 5.4e-4),
+        ("ppo lora=r16", 1774, (5.4e-4 * 1e-5) ** 0.5),  # 1774^2 = 768 x 4096
+        ("ppo lora=r16", 4096, 1e-5),
+        ("ppo lora=r16", 8192, 3e-6),
+        ("ppo lora=r16 defaults_of=0.9.0", 576, 3e-4),
+        ("grpo lora=r16", 576, 3e-4),
+    ],
+)
+def test_the_lora_rate_is_raised_only_for_a_small_policy_with_a_critic(command, width, rate):
+    stage, *words = command.split()
+    config = resolved(api.compose(stage, words), {WIDTH: width}).config
+    assert config.optim.lr == pytest.approx(rate, rel=0.003)
+
+
 def test_the_warmup_of_a_short_rl_run_loses_nothing():
     optim = api.compose("grpo", ["optim.lr=1"]).optim
     rates = [learning_rate(optim, step, 20) for step in range(20)]

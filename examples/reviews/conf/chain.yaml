@@ -1,6 +1,6 @@
 # From people's ratings of film reviews to a model that writes favorable ones. Run it with ../run.sh.
 # It sets only LoRA and the size of each run. Learning rates, the KL penalty and length limits are automatic.
-# An alpha of 128 instead of 32 moves the weights four times as far per step, which suits such short runs.
+# RAFT's alpha of 128 instead of 32 moves the weights four times as far per step, which suits such a short run.
 defaults:
   - lora@stages.rm.lora: r16
   - lora@stages.ppo.lora: r16
@@ -37,7 +37,6 @@ stages:
     model: {path: "${stages.sft.run_dir}"}
     data: {path: "${vars.data}/prompts.jsonl"}
     reward: {sources: [{path: "${stages.merge-lora.run_dir}"}]}
-    lora: {alpha: 128}
     ppo: {num_iterations: 16, rollout_batch_size: 32}
     train: {seed: "${vars.seed}", eval_every: 6}
   raft:

@@ -106,7 +106,10 @@ def choose_ppo_rates(inputs: Inputs) -> ChosenValues | None:
         return (
             ChosenValues({"ppo.critic_lr": inputs[RATE]}, "the policy's learning rate") if inputs[HAS_CRITIC] else None
         )
-    values = {RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA], inputs[RELEASE].large_policy_rate)}
+    rules = inputs[RELEASE]
+    values = {RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA], rules.large_policy_rate)}
+    if inputs[HAS_CRITIC] and inputs[LORA] and rules.raises_ppo_lora_rate:
+        values[RATE] = defaults.ppo_lora_rate(inputs[WIDTH], rules.large_policy_rate)
     if inputs[HAS_CRITIC]:
         values["ppo.critic_lr"] = rate_for_size(*defaults.RL_RATE, inputs[CRITIC].width, inputs[LORA])
     return ChosenValues(values, _for_model(inputs))
@@ -196,7 +199,8 @@ PPO_RATES = AutomaticRule(
     PpoConfig,
     Phase.DATA,
     {
-        RATE: f"3e-5 at a hidden size of 576, falling to 1e-6 at 4096, and {WITH_LORA}",
+        RATE: f"3e-5 at a hidden size of 576, falling to 1e-6 at 4096, and {WITH_LORA}; with LoRA and a critic, at"
+        " least 5.4e-4 up to 768, falling to the same rate at 4096",
         "ppo.critic_lr": f"optim.lr if you set that, otherwise 0.017 / hidden size, and {WITH_LORA}",
     },
     reads=(RATE, WIDTH, LORA, RELEASE, HAS_CRITIC, CRITIC),

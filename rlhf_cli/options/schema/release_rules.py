@@ -28,6 +28,7 @@ class ReleaseRules(NamedTuple):
         min_split_gain: How many times as fast vLLM must generate to be split over more GPUs than it needs. The
             estimate assumes NVLink, and has not been measured.
         raises_kl_coef: Under a learned reward, PPO's automatic KL coefficient gets the proportional controller.
+        raises_ppo_lora_rate: With LoRA and a critic, a small policy has up to three times the rate of GRPO.
         marks_turns: `marks_roles` also covers transcripts, the other stages, and the models of earlier runs.
     """
 
@@ -45,10 +46,11 @@ class ReleaseRules(NamedTuple):
     marks_roles: bool = True
     min_split_gain: float = 1.25
     raises_kl_coef: bool = True
+    raises_ppo_lora_rate: bool = True
     marks_turns: bool = True
 
 
-RULES_0_9 = ReleaseRules(raises_kl_coef=False, marks_turns=False)
+RULES_0_9 = ReleaseRules(raises_kl_coef=False, raises_ppo_lora_rate=False, marks_turns=False)
 RULES_0_8 = RULES_0_9._replace(marks_roles=False, min_split_gain=1.0)
 RULES_0_6 = RULES_0_8._replace(scales_truncation_margin=False, generates_ahead=False, trains_one_epoch=False)
 RULES_0_5 = RULES_0_6._replace(
