@@ -82,7 +82,10 @@ def test_the_choice(command, expected):
         ("ppo ppo.ref=org/teacher", "fixed"),
         ("ppo conf=instructgpt_ptx ppo.ptx.data.path=text.jsonl", "fixed"),
         ("ppo defaults_of=0.9.0", "fixed"),
-        ("grpo", "fixed"),
+        ("grpo", "proportional"),
+        ("grpo reward.sources=[{type:math}]", "fixed"),
+        ("grpo ppo.kl_coef=0.04", "fixed"),
+        ("grpo defaults_of=0.9.0", "fixed"),
         ("ppo method=dapo", "fixed"),
     ],
 )
@@ -99,7 +102,7 @@ def test_the_kl_controller(command, expected):
         (MODEL, "", "proportional"),
         (MODEL, "ppo.kl_coef=0.4", "proportional"),
         (MODEL, "reward.sources=[{type:math}]", "fixed"),
-        (MODEL, "method=grpo", "fixed"),
+        (MODEL, "method=grpo", "proportional"),
         ("reward.sources=[{type:math}]", MODEL, "proportional"),
         (f"{MODEL} ppo.kl_coef=0.4", "", "fixed"),
         (f"{MODEL} ppo.kl_controller=fixed", "", "fixed"),
@@ -108,6 +111,12 @@ def test_the_kl_controller(command, expected):
 def test_the_kl_controller_of_a_branch(tmp_path, before, now, expected):
     parent = stored_run(tmp_path, "ppo", *before.split())
     assert api.compose("ppo", [f"ppo.continue_from={parent}", *now.split()]).ppo.kl_controller == expected
+
+
+@pytest.mark.parametrize("controller", ["fixed", "proportional"])
+def test_grpo_keeps_its_penalty_with_a_chosen_controller(controller):
+    ppo = api.compose("grpo", [*INPUTS, MODEL, f"ppo.kl_controller={controller}"]).ppo
+    assert (ppo.kl_coef, ppo.kl_in, ppo.kl_controller) == (0.04, "loss", controller)
 
 
 def test_a_run_of_an_earlier_release_keeps_its_fixed_coefficient(tmp_path, monkeypatch):

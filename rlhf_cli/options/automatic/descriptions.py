@@ -11,7 +11,7 @@ from rlhf_cli.options.schema import StageInfo
 COMPOSED_DEFAULTS = {
     "data.num_held_out": dict.fromkeys(("ppo", "grpo", "raft"), "64 with a reward model, 0 with a function"),
     "reward.normalize": dict.fromkeys(("ppo", "grpo"), "true with a reward model, false with a function"),
-    "ppo.kl_controller": {"ppo": "proportional with a reward model, fixed with a function"},
+    "ppo.kl_controller": dict.fromkeys(("ppo", "grpo"), "proportional with a reward model, fixed with a function"),
     "ppo.kl_in": {"grpo": "loss with a reward model, reward with a function"},
     "ppo.kl_estimator": {"grpo": "k3 with a reward model, k1 with a function"},
     "ppo.ppo_epochs": {"ppo": "1"},
@@ -29,7 +29,6 @@ SUMMARIES = {
         "grpo": "0.04 in the loss with a reward model or classifier, otherwise 0",
     },
     "reward.moments": {"ppo": PPO_MOMENTS, "grpo": PPO_MOMENTS},
-    "ppo.kl_controller": {"grpo": ""},
     "ppo.kl_in": {"ppo": ""},
     "ppo.kl_estimator": {"ppo": ""},
     "ppo.ppo_epochs": {"grpo": ""},

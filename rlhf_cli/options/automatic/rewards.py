@@ -133,22 +133,24 @@ def choose_grpo_penalty(inputs: Inputs) -> ChosenValues | None:
         return ChosenValues({KL_COEF: 0.0}, "GRPO has no KL penalty by default")
     if needs_scale and not scale:
         return ChosenValues({KL_COEF: 0.0}, "the advantages have no known scale")
-    if not has_inherited and not all(map(inputs.is_unset, (KL_IN, ESTIMATOR, CONTROLLER, "ppo.kl_samples"))):
+    keeps_penalty = inputs.is_unset(CONTROLLER) or (inputs[RELEASE].raises_kl_coef and inputs[CONTROLLER] != "adaptive")
+    if not (has_inherited or (keeps_penalty and all(map(inputs.is_unset, (KL_IN, ESTIMATOR, "ppo.kl_samples"))))):
         return ChosenValues({KL_COEF: 0.0} | scale, "you set another option of the KL penalty")
     return ChosenValues(GRPO_PENALTY | scale, "DeepSeekMath's penalty for a learned reward")
 
 
 def choose_controller(inputs: Inputs) -> ChosenValues | None:
     """With another reference, the KL does not start at 0, so it says nothing of over-optimization."""
-    if not (inputs[RELEASE].raises_kl_coef and _learned_types(inputs)) or inputs[IS_GRPO] or inputs["ppo.ref"]:
+    if not (inputs[RELEASE].raises_kl_coef and _learned_types(inputs) and inputs[KL_COEF]) or inputs["ppo.ref"]:
         return None
     if inherited := _parents_values(inputs, KL_CONTROLLER):
         return ChosenValues(inherited, "as in the parent")
-    if NORMALIZATION.name in inputs[PARENT]:  # it had a reward model, but predates this rule
+    had_penalty = _parents_values(inputs, GRPO_KL).get(KL_IN) == "loss"
+    if had_penalty or NORMALIZATION.name in inputs[PARENT]:  # it had a learned reward, but predates this rule
         return None
     if not inputs.is_unset(KL_COEF):
         reason = f"you set {KL_COEF}; the default penalty has {CONTROLLER}=proportional"
-        return ChosenValues({CONTROLLER: "fixed"}, reason) if inputs[KL_COEF] else None
+        return ChosenValues({CONTROLLER: "fixed"}, reason)
     return ChosenValues({CONTROLLER: "proportional"}, "against over-optimization of a learned reward")
 
 
@@ -246,8 +248,8 @@ KL_CONTROLLER = AutomaticRule(
     "kl_controller",
     PpoConfig,
     Phase.CONFIG,
-    {CONTROLLER: "in PPO, proportional with a reward model or classifier, unless you set ppo.kl_coef or ppo.ref"},
-    reads=(SOURCES, RELEASE, PARENT, IS_GRPO, KL_COEF, "ppo.ref"),
+    {CONTROLLER: "proportional with a reward model or classifier, unless you set ppo.kl_coef or ppo.ref"},
+    reads=(SOURCES, RELEASE, PARENT, KL_COEF, "ppo.ref"),
     choose=choose_controller,
     stored_in=None,
 )

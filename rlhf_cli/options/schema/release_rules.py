@@ -27,7 +27,7 @@ class ReleaseRules(NamedTuple):
         marks_roles: In SFT and for a new reward model, a model without a chat template gets chatml for messages.
         min_split_gain: How many times as fast vLLM must generate to be split over more GPUs than it needs. The
             estimate assumes NVLink, and has not been measured.
-        raises_kl_coef: Under a learned reward, PPO's automatic KL coefficient gets the proportional controller.
+        raises_kl_coef: Under a learned reward, the automatic KL coefficient gets the proportional controller.
         raises_ppo_lora_rate: With LoRA and a critic, a small policy has up to three times the rate of GRPO.
         marks_turns: `marks_roles` also covers transcripts, the other stages, and the models of earlier runs.
     """

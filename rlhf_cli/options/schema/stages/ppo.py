@@ -447,8 +447,7 @@ class PpoConfig(RewardMaximizingConfig):
     @property
     def stronger_penalty(self) -> str:
         """A typed coefficient is fixed, so raising it alone may weaken the default penalty."""
-        suits_controller = self.has_learned_reward and self.ppo.kl_in == "reward" and not self.ppo.ref
-        if suits_controller and self.ppo.kl_controller != "adaptive":
+        if self.has_learned_reward and not self.ppo.ref and self.ppo.kl_controller != "adaptive":
             return "raise ppo.kl_coef with ppo.kl_controller=proportional"
         return super().stronger_penalty
 
