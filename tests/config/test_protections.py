@@ -248,7 +248,7 @@ def test_a_branch_without_its_learned_reward_chooses_again_and_says_so(tmp_path)
     parent = stored_run(tmp_path, "grpo", MODEL)
     branch = compose_stage("grpo", [f"ppo.continue_from={parent}", "reward.sources=[{type:math}]"])
     assert protections(branch.config) == (64, None, 0)
-    assert "reward.normalize=false reward.moments=auto ppo.kl_coef=0" in branch.notes[-1]
+    assert "reward.normalize=false reward.moments=auto ppo.kl_controller=fixed ppo.kl_coef=0" in branch.notes[-1]
 
 
 def test_a_branch_that_clips_normalized_rewards_shows_the_normalized_coefficient(tmp_path):

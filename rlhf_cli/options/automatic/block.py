@@ -19,6 +19,7 @@ TUNED_OPTIONS = (
     "ppo.critic_lr",
     "ppo.kl_coef",
     "ppo.kl_in",
+    "ppo.kl_controller",
     "dpo.beta",
     "data.max_length",
     "data.max_prompt_length",

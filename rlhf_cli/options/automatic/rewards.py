@@ -136,12 +136,18 @@ def choose_grpo_penalty(inputs: Inputs) -> ChosenValues | None:
     keeps_penalty = inputs.is_unset(CONTROLLER) or (inputs[RELEASE].raises_kl_coef and inputs[CONTROLLER] != "adaptive")
     if not (has_inherited or (keeps_penalty and all(map(inputs.is_unset, (KL_IN, ESTIMATOR, "ppo.kl_samples"))))):
         return ChosenValues({KL_COEF: 0.0} | scale, "you set another option of the KL penalty")
-    return ChosenValues(GRPO_PENALTY | scale, "DeepSeekMath's penalty for a learned reward")
+    values = GRPO_PENALTY | _automatic_controller(inputs) | scale
+    return ChosenValues(values, "DeepSeekMath's penalty for a learned reward")
+
+
+def _has_penalty(inputs: Inputs) -> bool:
+    grpo = choose_grpo_penalty(inputs) if inputs.is_unset(KL_COEF) else None
+    return bool(grpo.values[KL_COEF] if grpo else inputs[KL_COEF])
 
 
 def choose_controller(inputs: Inputs) -> ChosenValues | None:
     """With another reference, the KL does not start at 0, so it says nothing of over-optimization."""
-    if not (inputs[RELEASE].raises_kl_coef and _learned_types(inputs) and inputs[KL_COEF]) or inputs["ppo.ref"]:
+    if not (inputs[RELEASE].raises_kl_coef and _learned_types(inputs) and _has_penalty(inputs)) or inputs["ppo.ref"]:
         return None
     if inherited := _parents_values(inputs, KL_CONTROLLER):
         return ChosenValues(inherited, "as in the parent")
@@ -249,7 +255,7 @@ KL_CONTROLLER = AutomaticRule(
     PpoConfig,
     Phase.CONFIG,
     {CONTROLLER: "proportional with a reward model or classifier, unless you set ppo.kl_coef or ppo.ref"},
-    reads=(SOURCES, RELEASE, PARENT, KL_COEF, "ppo.ref"),
+    reads=(*GRPO_KL.reads, ESTIMATOR, "ppo.ref"),
     choose=choose_controller,
     stored_in=None,
 )

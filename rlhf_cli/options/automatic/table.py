@@ -10,8 +10,8 @@ RULES = (
     # Phase.CONFIG
     rewards.HELD_OUT_PROMPTS,
     rewards.NORMALIZATION,
-    rewards.GRPO_KL,
     rewards.KL_CONTROLLER,
+    rewards.GRPO_KL,
     optimization.PPO_STEPS,
     # Phase.START
     rewards.PPO_KL,

@@ -448,7 +448,8 @@ class PpoConfig(RewardMaximizingConfig):
     def stronger_penalty(self) -> str:
         """A typed coefficient is fixed, so raising it alone may weaken the default penalty."""
         if self.has_learned_reward and not self.ppo.ref and self.ppo.kl_controller != "adaptive":
-            return "raise ppo.kl_coef with ppo.kl_controller=proportional"
+            form = f" ppo.kl_in=loss ppo.kl_estimator={self.ppo.kl_estimator}" if self.ppo.kl_in == "loss" else ""
+            return f"raise ppo.kl_coef with{form} ppo.kl_controller=proportional"
         return super().stronger_penalty
 
     @property
