@@ -93,6 +93,8 @@ class Parent:
 
 def _compared(values: Mapping[str, Any], key: str) -> Any:
     value = option_in(values, key)
+    if key == "ppo.critic" and value in ("reward", "policy"):  # a branch leaves it automatic, and continues that critic
+        return "auto"
     return [source | dict.fromkeys(CALL_OPTIONS) for source in value or ()] if key == "reward.sources" else value
 
 

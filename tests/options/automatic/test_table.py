@@ -21,7 +21,7 @@ from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import ChosenValues, Inputs, Phase, UndeclaredRead
 from rlhf_cli.options.automatic.table import MODES, RULES, stages_of
 from rlhf_cli.options.schema import STAGES, RlConfig, StageInfo, SupervisedConfig, flatten, to_dict
-from rlhf_cli.options.schema.edits import frozen, option_in, with_options
+from rlhf_cli.options.schema.edits import frozen, option_in, with_options, with_values
 from rlhf_cli.training.run.automatic import read_history
 from tests.support import ROOT
 from tests.support.automatic import command_for, invented_facts, resolved, rule_id
@@ -222,3 +222,11 @@ def test_a_run_prints_its_memory_plan_and_whole_lines():
 def test_a_run_prints_that_its_rewards_keep_their_raw_scale(normalizes):
     lines = {"normalization": ChosenValues({"reward.normalize": normalizes}, "")}
     assert printed(lines) == ({} if normalizes else lines)
+
+
+def test_a_branch_keeps_the_rates_of_a_parent_that_chose_its_critic():
+    composed = composed_for("ppo")
+    record = resolved(composed.config).record
+    record.values["derived"]["optim.lr"] = 0.123  # as an earlier formula gave it
+    branch = with_values(composed.config, {"ppo.continue_from": "parent"})
+    assert resolved(branch, parent=Parent(composed.values, record, [])).config.optim.lr == 0.123
