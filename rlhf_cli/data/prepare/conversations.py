@@ -76,6 +76,15 @@ def trained_template(data: TemplatedSourceConfig, template: Template, infos: Seq
     return with_conversations_read(template, kinds)
 
 
+def for_episodes(data: TemplatedSourceConfig, template: Template) -> Template:
+    """Return the template of a run whose environment adds turns, and warn if it joins them."""
+    if template.jinja != NONE:
+        return template
+    if data.template == "auto" and (problem := missing_marks(template, [TURNS], "data.template")):
+        notify("other_format", f"environment: {problem}")
+    return with_conversations_read(template, {*template.has_read, TURNS})
+
+
 def with_conversations_read(template: Template, kinds: Collection[str]) -> Template:
     """For `none`. A model that has read only plain text gets no system prompt."""
     return template._replace(has_read=tuple(sorted(kinds)), system_prompt=template.system_prompt if kinds else "")

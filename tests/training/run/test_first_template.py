@@ -141,6 +141,19 @@ def test_a_prompt_of_one_message_has_no_turns(prompt, expected, tmp_path):
     assert spellings(PromptDataConfig(**data_keys(tmp_path, [{"prompt": prompt}]))) == {expected}
 
 
+def test_the_turns_of_an_agent_get_marks_or_a_warning(models, train, tmp_path):
+    prompts = write_rows(tmp_path / "prompts.jsonl", [{"prompt": "Hi"}])
+    (tmp_path / "agent.py").write_text("def solve(prompt, base_url): ...")
+    options = (f"data.path={prompts}", "reward.sources=[{type: math}]", f"environment.agent={tmp_path}/agent.py:solve")
+    assert load_policy_bundle(compose("grpo", (f"model.path={models}/base", *options)).config).template.name == "chatml"
+
+    run = train("run", words(write_rows(tmp_path / "rows.jsonl", [STRINGS] * 8), data__template="auto"))
+    warnings = record_notices()
+    template = load_policy_bundle(compose("grpo", (f"model.path={run}", *options)).config).template
+    assert (template.name, template.has_read) == ("none", ("prompts", "turns"))
+    assert "joined without any marks" in warnings[0]
+
+
 def test_tokens_from_the_cache_of_an_earlier_release_keep_what_the_model_has_read():
     template = trained_template(DataConfig(path="rows"), TEMPLATES["none"], [{"formats": ["hh"]}])
     assert template.has_read == ("transcripts",)

@@ -64,14 +64,17 @@ def _first_template(config: SupervisedConfig | RlConfig, current: Template, run_
         return "chatml" if can_teach and not found.template and "messages" in spellings(config.data) else "none"
     if TURNS in current.has_read:
         return "none"
-    name = _marking_template(config.data, current)
+    name = _marking_template(config, current)
     has_format = current.has_read or (has_head and not found.template)  # a published head has one, too
     keeps_tokens = name != "chatml" and current.keeps_transcripts
     return name if can_teach or keeps_tokens or not has_format else "none"
 
 
-def _marking_template(data: TemplatedSourceConfig, current: Template) -> str:
+def _marking_template(config: SupervisedConfig | RlConfig, current: Template) -> str:
+    data = config.data
     found = spellings(data)
+    if isinstance(config, RlConfig) and config.environment.is_enabled:  # which adds turns to any prompt
+        found |= {"messages"}
     if found and current.has_read == (TRANSCRIPTS,):
         return "transcript"
     if "messages" in found:

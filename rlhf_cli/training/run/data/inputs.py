@@ -17,7 +17,7 @@ from rlhf_cli.compat.old_data import options_as_started
 from rlhf_cli.compat.score_tokens import token_as_started
 from rlhf_cli.compat.transcripts import template_as_started
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
-from rlhf_cli.data.prepare.conversations import trained_template, warn_of_other_format
+from rlhf_cli.data.prepare.conversations import for_episodes, trained_template, warn_of_other_format
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
@@ -135,7 +135,10 @@ def load_tokenizer_bundle(
 def load_policy_bundle(config: RlConfig, run: Run | None = None, expects_images: bool | None = None) -> TokenizerBundle:
     """The tokenizer and template of a stage that trains on prompts. run: None in a dry run."""
     bundle = pretrained_tokenizer_bundle(config.model, config.data, run, expects_images=expects_images)
-    return _with_marks(bundle, config, run)
+    bundle = _with_marks(bundle, config, run)
+    if config.environment.is_enabled:
+        return bundle._replace(template=for_episodes(config.data, bundle.template))
+    return bundle
 
 
 def _with_marks(bundle: TokenizerBundle, config: SupervisedConfig | RlConfig, run: Run | None) -> TokenizerBundle:
