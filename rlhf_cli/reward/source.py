@@ -29,6 +29,8 @@ import numpy as np
 import torch
 
 from rlhf_cli.data.images import ImageRef, Images
+from rlhf_cli.data.parse.transcripts import without_separator
+from rlhf_cli.data.render.builtin_templates import TRANSCRIPT
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import Template, reply_frame
 from rlhf_cli.data.rows import (
@@ -417,6 +419,8 @@ def _without_frame(sample: Sample, format: ResponseFormat) -> str:
     text = sample.text.removesuffix(format.trail) if sample.is_finished else sample.text
     if format.template.keeps_transcripts and written_turns([messages[-1], Message("assistant", text[1:])])[1] == text:
         return text[1:]  # the space after "Assistant:"
+    if format.template.jinja == TRANSCRIPT and not messages[-1].is_prefill:
+        return without_separator(text)
     return text if messages[-1].is_prefill else text.removeprefix(format.lead)
 
 

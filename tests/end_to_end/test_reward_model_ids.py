@@ -48,6 +48,7 @@ FORMS = {
     "absent": Form(sentencepiece_like, None, template="none"),
     "only_reward_model_gets_chatml": Form(sentencepiece_like, None),
     "transcript": Form(byte_bpe, None, is_transcript=True),
+    "transcript_without_template": Form(byte_bpe, None, is_transcript=True, template="none"),
     "keeps": Form(byte_bpe, "m.content"),
     "trims_and_pads": Form(sentencepiece_like, "' ' + m.content | trim + ' '", pad=" "),
 }

@@ -1,7 +1,7 @@
 r"""Read transcripts as messages: Anthropic's "\n\nHuman: ...\n\nAssistant: ..." (arXiv 2204.05862), and LMFlow's
 "###Human: ...###Assistant: ...".
 
-A chat template gets their content without the whitespace around it. A model without a template gets the text as
+A chat template gets their content without the whitespace around it. `none` and `transcript` get the text as
 written, so each message keeps the rest in `written`. The assistant's mark ends the message before it, since it is part
 of the prompt.
 """
@@ -56,6 +56,20 @@ def with_written_marks(prompt: tuple[Message, ...], transcript: str) -> tuple[Me
     turns = as_prompt(parse_transcript(transcript))
     is_same = turns and [turn[:2] for turn in turns] == [message[:2] for message in prompt[-len(turns) :]]
     return (*prompt[: -len(turns)], *turns) if is_same else prompt
+
+
+def with_written_whitespace(message: Message) -> Message:
+    """Restore the whitespace around a turn's content, except for a single space after its mark."""
+    if not message.written:
+        return message
+    before, after = message.written
+    trailing = re.split(r"\n\nAssistant:|###Assistant:", after)[0]
+    return message._replace(content=without_separator(before.rpartition(":")[2] + message.content + trailing))
+
+
+def without_separator(text: str) -> str:
+    """Drop the single space between a mark and a word, which a template writes itself."""
+    return text.removeprefix(" ") if text[1:2].strip() else text
 
 
 def _turn(role: str, before: str, body: str, after: str) -> Message:

@@ -104,12 +104,13 @@ HH = """\
 {% endfor %}\
 {% if add_generation_prompt %}{{ '###Assistant:' }}{% endif %}"""
 
-# Anthropic's layout of HH dialogues (arXiv 2204.05862).
+# Anthropic's layout of HH dialogues (arXiv 2204.05862). A space follows a mark, unless the content brings its own
+# whitespace, so a transcript can be rendered as it was written.
 TRANSCRIPT = """\
 {% for message in messages %}\
-{% if message['role'] == 'user' %}{{ '\\n\\nHuman: ' + message['content'] }}\
-{% elif message['role'] == 'assistant' %}\
-{{ '\\n\\nAssistant:' + (' ' if message['content'] else '') + message['content'] }}\
+{% set body = (' ' if message['content'][:1] | trim else '') + message['content'] %}\
+{% if message['role'] == 'user' %}{{ '\\n\\nHuman:' + body }}\
+{% elif message['role'] == 'assistant' %}{{ '\\n\\nAssistant:' + body }}\
 {% else %}{{ ('' if loop.first else '\\n\\n') + message['content'] }}{% endif %}\
 {% endfor %}\
 {% if add_generation_prompt %}{{ '\\n\\nAssistant:' }}{% endif %}"""

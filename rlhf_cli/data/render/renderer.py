@@ -18,7 +18,8 @@ import jinja2
 from transformers.utils.chat_template_utils import render_jinja_template
 
 from rlhf_cli.data.images import ImageRef
-from rlhf_cli.data.render.builtin_templates import TEMPLATES, Template
+from rlhf_cli.data.parse.transcripts import with_written_whitespace
+from rlhf_cli.data.render.builtin_templates import TEMPLATES, TRANSCRIPT, Template
 from rlhf_cli.data.render.clock import at_time, template_time
 from rlhf_cli.data.rows import DOCUMENTS, Message, PlacedImage, written_turns
 from rlhf_cli.errors import DataError, ModelError
@@ -208,6 +209,8 @@ class Renderer:
         """The messages in the form that this template takes."""
         if self.template.keeps_transcripts:
             messages = [m._replace(content=text) for m, text in zip(messages, written_turns(messages), strict=True)]
+        elif self.template.jinja == TRANSCRIPT:
+            messages = list(map(with_written_whitespace, messages))
         chat = []
         for message in messages:
             entry = message.as_dict()
