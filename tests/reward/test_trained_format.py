@@ -82,11 +82,12 @@ def test_every_prompt_gets_the_format_of_training(data, is_earlier, project):
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_a_chosen_template_and_that_of_a_continued_head_are_kept(is_earlier, project):
+def test_only_an_earlier_text_model_has_a_chosen_template_and_passes_it_on(is_earlier, project):
     chosen = train(project, "text", "data.template=tokenizer", is_earlier=is_earlier)
     continued = train(project, "text", f"model.path={chosen}", is_earlier=is_earlier, name="continued")
+    question = RENDERED.format("why", "so<eos>") if is_earlier else "whyso<eos>"
     for run_dir in (chosen, continued):
-        assert inputs_of(run_dir, [QUESTION, PLAIN]) == [RENDERED.format("why", "so<eos>"), "whyso<eos>"]
+        assert inputs_of(run_dir, [QUESTION, PLAIN]) == [question, "whyso<eos>"]
 
 
 def test_models_that_are_made_from_an_earlier_one_state_its_format(project):

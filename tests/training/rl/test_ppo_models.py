@@ -112,6 +112,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
     write_reward_run(root / "mood", labels=["sad", "happy"])
     byte_bpe().save_pretrained(write_reward_run(root / "rm_tokens") / "model")
     write_reward_run(root / "rm_hh", template="hh")
+    write_reward_run(root / "rm_alpaca", template="alpaca")
     write_reward_run(root / "rm_chatml", template="chatml")
     write_adapter_run(root / "lora", sft)
     write_encoder(root / "bert" / "model", ["score"])
@@ -137,7 +138,8 @@ ALONE = HYDRA | {"critic": "policy"}
         ("sft", "rm", {"ref": "sft_hh"}, f"^ppo.ref: .*{TEMPLATE}"),
         ("sft", "rm", {"ref": "same_template"}, "no error"),
         ("sft", "rm", {"critic": "rm_chatml"}, "no error"),
-        ("sft", "rm", {"critic": "rm_hh"}, f"^ppo.critic: .*{TEMPLATE}"),
+        ("sft", "rm", {"critic": "rm_hh"}, "no error"),
+        ("sft", "rm", {"critic": "rm_alpaca"}, "^ppo.critic: .*template alpaca.*data.template=none"),
         ("sft", "rm_tokens", {"critic": "reward"}, f"^ppo.critic: reward is not possible: .*{TOKENS}"),
         ("sft", "rm", {"generation": {"max_new_tokens": 1020}}, "16 \\+ 1020 = 1036 .* 1024"),
         ("sft", "rm", {"ptx": {"coef": 1.0, "data": {"path": "text.txt", "max_length": 1025}}},
