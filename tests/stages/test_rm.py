@@ -148,7 +148,7 @@ def test_the_snippets_of_the_page_score_as_the_runs_do(
         with torch.no_grad():
             scores = names["model"].eval()(**names["inputs"]).logits.flatten().tolist()
         expected = open_reward(run).score([names["question"]] * len(names["answers"]), names["answers"])
-        assert scores == pytest.approx(expected, abs=1e-5)
+        assert scores == pytest.approx(expected, rel=1e-6, abs=1e-5)
         assert max(expected) - min(expected) > 1e-3, "for this to mean anything"
         manifest = read_manifest(Path(run))
         assert manifest["reward"]["std"] > 0

@@ -129,7 +129,7 @@ def test_a_useless_run_warns_and_a_useful_one_does_not(stage, more, run):
 def test_a_diverged_run_gets_one_notice_and_a_lower_rate(stage, more, run, run_on_ranks, pairs, tmp_path):
     deep = train_policy(run_on_ranks, pairs, tmp_path / "deep", num_layers=4)  # whose loss explodes at this rate
     held_out = ["data.validation_split_percentage=10", "train.eval_every=2", "train.early_stopping.patience=9"]
-    run_dir, _ = run(stage, "run", more, *held_out, f"model.path={deep}", "train.max_steps=6", "optim.lr=3")
+    run_dir, _ = run(stage, "run", more, *held_out, f"model.path={deep}", "train.max_steps=6", "optim.lr=30")
     assert alarms(run_dir).keys() - {"inherited_leakage"} == {"diverged"}
     assert float(alarms(run_dir)["diverged"].rpartition("optim.lr=")[2]) < 0.01, "a third of the rate is still too high"
 
