@@ -79,6 +79,14 @@ def test_the_template_with_its_marks_gives_a_transcript_the_same_tokens(name, ma
     assert TOKENIZER.decode(ids[trained]) == " A side.<|end|>"
 
 
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("purpose", ["sft", "dpo", "reward"])
+def test_the_transcript_template_trains_on_the_whitespace_as_written(layout, purpose):
+    row = LAYOUTS[layout]("\n\nHuman:  a\n\nAssistant: b \n\n\nHuman:\nc\n\nAssistant:")
+    for ours, written in zip(tokens(row, purpose, TEMPLATES["transcript"]), tokens(row, purpose), strict=True):
+        assert ours.tolist() == written.tolist()
+
+
 def test_a_text_with_the_marks_of_lmflow_is_trained_whole():
     text = "###Human: a###Assistant: b"
     ids, trained = tokens({"text": text}, template=TEMPLATES["chatml"])

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from rlhf_cli.data.render.builtin_templates import TRANSCRIPT
 from rlhf_cli.data.render.renderer import MARK, Renderer, TemplateRefusal, Tools
 from rlhf_cli.data.render.turns import (
     INSERTED_REASONING,
@@ -237,6 +238,8 @@ class Conversation:
         """The span of a response that is only text and appears unchanged. This takes one rendering instead of two."""
         response = self.messages[index]
         if index in self._turns or response.tool_calls or response.extra or split_thought(self.renderer, response):
+            return None
+        if response.written and self.renderer.template.jinja == TRANSCRIPT:  # its whitespace is part of the turn
             return None
         frame = self.renderer.frame
         if not frame.generation_prompt or (index and self.messages[index - 1].is_prefill):
