@@ -76,13 +76,10 @@ def trained_template(data: TemplatedSourceConfig, template: Template, infos: Seq
     return with_conversations_read(template, kinds)
 
 
-def for_episodes(data: TemplatedSourceConfig, template: Template) -> Template:
-    """Return the template of a run whose environment adds turns, and warn if it joins them."""
-    if template.jinja != NONE:
-        return template
+def warn_of_joined_episodes(data: TemplatedSourceConfig, template: Template) -> None:
+    """Warn if the turns that an environment adds would lack marks, unless the user has chosen that."""
     if data.template == "auto" and (problem := missing_marks(template, [TURNS], "data.template")):
         notify("other_format", f"environment: {problem}")
-    return with_conversations_read(template, {*template.has_read, TURNS})
 
 
 def with_conversations_read(template: Template, kinds: Collection[str]) -> Template:

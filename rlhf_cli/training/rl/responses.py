@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.data.prepare.conversations import warn_of_joined_episodes
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns, with_columns
@@ -152,6 +153,8 @@ def generate_responses(
     rollout = schema.RolloutConfig(**vars(planned))
     terms = Terms.of(run.config)
     episodes = open_episodes(run.config.environment, policy.tokenizer, questions.format.template, settings.seed, terms)
+    if episodes is not None:
+        warn_of_joined_episodes(run.config.data, questions.format.template)
     engine: RolloutEngine
     with ExitStack() as stack:
         if sampling.engine == "vllm":

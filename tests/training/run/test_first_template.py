@@ -150,8 +150,11 @@ def test_the_turns_of_an_agent_get_marks_or_a_warning(models, train, tmp_path):
     run = train("run", words(write_rows(tmp_path / "rows.jsonl", [STRINGS] * 8), data__template="auto"))
     warnings = record_notices()
     template = load_policy_bundle(compose("grpo", (f"model.path={run}", *options)).config).template
-    assert (template.name, template.has_read) == ("none", ("prompts", "turns"))
+    assert (template.name, template.has_read) == ("none", ("prompts",))
     assert "joined without any marks" in warnings[0]
+
+    write_rows(prompts, [{"prompt": LMFLOW}])
+    assert load_policy_bundle(compose("grpo", (f"model.path={models}/base", *options)).config).template.name == "hh"
 
 
 def test_tokens_from_the_cache_of_an_earlier_release_keep_what_the_model_has_read():

@@ -73,8 +73,6 @@ def _first_template(config: SupervisedConfig | RlConfig, current: Template, run_
 def _marking_template(config: SupervisedConfig | RlConfig, current: Template) -> str:
     data = config.data
     found = spellings(data)
-    if isinstance(config, RlConfig) and config.environment.is_enabled:  # which adds turns to any prompt
-        found |= {"messages"}
     if found and current.has_read == (TRANSCRIPTS,):
         return "transcript"
     if "messages" in found:
@@ -83,7 +81,8 @@ def _marking_template(config: SupervisedConfig | RlConfig, current: Template) ->
         if own_marks in found:
             return own_marks
     system_prompt = current.system_prompt if data.system_prompt is None else data.system_prompt
-    return "chatml" if "columns" in found or (found and system_prompt) else "none"
+    gets_turns = system_prompt or (isinstance(config, RlConfig) and config.environment.is_enabled)
+    return "chatml" if "columns" in found or (found and gets_turns) else "none"
 
 
 def _is_pretrained(config: SupervisedConfig | RlConfig) -> bool:

@@ -17,7 +17,7 @@ from rlhf_cli.compat.old_data import options_as_started
 from rlhf_cli.compat.score_tokens import token_as_started
 from rlhf_cli.compat.transcripts import template_as_started
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
-from rlhf_cli.data.prepare.conversations import for_episodes, trained_template, warn_of_other_format
+from rlhf_cli.data.prepare.conversations import trained_template, warn_of_joined_episodes, warn_of_other_format
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
@@ -137,7 +137,7 @@ def load_policy_bundle(config: RlConfig, run: Run | None = None, expects_images:
     bundle = pretrained_tokenizer_bundle(config.model, config.data, run, expects_images=expects_images)
     bundle = _with_marks(bundle, config, run)
     if config.environment.is_enabled:
-        return bundle._replace(template=for_episodes(config.data, bundle.template))
+        warn_of_joined_episodes(config.data, bundle.template)
     return bundle
 
 
