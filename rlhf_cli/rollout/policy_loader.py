@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from rlhf_cli.data.render.templates import TemplateChoice
 from rlhf_cli.distributed.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -19,7 +20,6 @@ from rlhf_cli.models.sampled_ids import accept_sampled_ids
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.options.schema import ReadModelConfig, WritingConfig
-from rlhf_cli.options.schema.data import TemplateName
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.store.artifacts import find_readable
 
@@ -35,7 +35,7 @@ class PolicyLoader:
     def __init__(
         self,
         settings: ReadModelConfig,
-        template: TemplateName,
+        template: TemplateChoice,
         generation: WritingConfig,
         ranks: Ranks,
         has_images: bool = False,
