@@ -18,8 +18,8 @@ the sum of the peak resident sizes of the program's processes.
 
 The first seed only tunes the learning rate. Each program tries --rates, and abandons a rate that takes longer than its
 best so far. While the best rate is at an edge of the grid, the grid grows by a factor of two. The results come from
-the other seeds, on which the programs take turns. `ours-default` has our default rates and otherwise the same settings.
-Arrival is noisy, so compare the numbers of responses as well as the times.
+the other seeds, on which the programs take turns. `ours-default` has our default rates and KL controller, and
+otherwise the same settings. Arrival is noisy, so compare the numbers of responses as well as the times.
 
 With --work, the same command resumes an interrupted call. A finished trial is reused if its settings, models, CPU and
 package versions are the same. Use a new directory after a change to the code.
@@ -114,6 +114,8 @@ def our_command(job: dict[str, Any]) -> list[str]:
         settings |= {"ppo.samples_per_prompt": job["group_size"], "ppo.kl_in": "loss", "ppo.kl_estimator": "k3"}
     else:
         settings["ppo.lam"] = 0.95  # as in TRL
+    if job["lr"] is None:
+        settings["ppo.kl_controller"] = "proportional"  # the default, unless the coefficient is set
     overrides = [f"{key}={value}" for key, value in settings.items() if value is not None]
     return [sys.executable, "-m", "rlhf_cli", job["method"], *overrides]
 
