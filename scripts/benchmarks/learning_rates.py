@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What multiples of the default LoRA learning rate do to short runs of GRPO and PPO.
+"""What multiples of GRPO's default LoRA learning rate do to short runs of GRPO and PPO.
 
     python scripts/benchmarks/learning_rates.py --out runs/rates --reviews runs/reviews/seed0 --commongen DIR
 
@@ -161,7 +161,7 @@ def main() -> None:
     parser.add_argument("--reviews", type=Path, help="the runs of one seed of examples/reviews")
     parser.add_argument("--commongen", type=Path, help="the folder with commongen.train.src_alpha.txt and .tgt.txt")
     parser.add_argument("--methods", nargs="+", choices=["grpo", "ppo"], default=["grpo", "ppo"])
-    parser.add_argument("--factors", type=float, nargs="+", default=[1, 3, 6], help="multiples of the default rate")
+    parser.add_argument("--factors", type=float, nargs="+", default=[1, 3, 6], help="multiples of GRPO's default")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--iterations", type=int, default=12)
     options = parser.parse_args()
@@ -175,7 +175,7 @@ def main() -> None:
     table = []
     for task, method, factor in product(tasks, options.methods, options.factors):
         runs = [train(options, task, tasks[task], method, factor, seed) for seed in options.seeds]
-        names = {"task": task, "method": method.upper(), "rate ÷ default": f"{factor:g}"}
+        names = {"task": task, "method": method.upper(), "rate ÷ GRPO's default": f"{factor:g}"}
         table.append(names | summarize(runs, options.iterations))
     print(markdown(table))
 
