@@ -135,6 +135,8 @@ def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.Monkey
     project = tmp_path / "project"
     assert main(["init", str(project)]) == 0
     write_guide_files(tmp_path)
+    (shown,) = re.findall(r"(?ms)^```yaml\n(.*?)^```$", (ROOT / "README.md").read_text("utf-8"))
+    (project / "rl.yaml").write_text(shown)
     # The project's evaluations take their rewards from these runs.
     for experiment in ([], ["+experiment=brief"], ["size=gpus8"]):
         ppo = compose_stage("ppo", [f"conf={project}/conf/chain.yaml", *experiment])
