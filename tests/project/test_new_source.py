@@ -1,17 +1,15 @@
 """Add a reward source that reads a file to a copy of the package as docs/design.md says, and score with it."""
 
 import json
-import os
 import re
 import shutil
-import subprocess
 
 import pytest
 
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import item_class, known_keys
 from tests.support import ROOT
-from tests.support.command_line import RLHF
+from tests.support.checkouts import rlhf
 from tests.support.stage_cases import write_rows
 
 SOURCE = """
@@ -53,13 +51,6 @@ def checkout(tmp_path):
     write_rows(tmp_path / "rows.jsonl", [{"prompt": "Trees?", "response": "oak ash oak"}])
     (tmp_path / "words.txt").write_text("oak")
     return tmp_path
-
-
-def rlhf(checkout, *words, exit_code=0):
-    env = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
-    done = subprocess.run([*RLHF, *words], cwd=checkout, env=env, capture_output=True, text=True, check=False)
-    assert done.returncode == exit_code, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def test_the_design_page_lists_these_files():

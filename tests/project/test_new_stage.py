@@ -1,16 +1,14 @@
 """Add a stage to a copy of the package as docs/design.md says, and train it from the command line."""
 
-import os
 import re
 import shutil
-import subprocess
 
 import pytest
 
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
-from tests.support.command_line import RLHF
+from tests.support.checkouts import rlhf
 from tests.support.ppo_models import write_policy_run
 from tests.support.stage_cases import write_dialogues
 
@@ -81,13 +79,6 @@ def checkout(tmp_path):
     for name, text in FILES.items():
         (root / name.replace("STAGE", "scaled")).write_text(text)
     return root
-
-
-def rlhf(checkout, *words, exit_code=0):
-    env = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
-    done = subprocess.run([*RLHF, *words], cwd=checkout, env=env, capture_output=True, text=True, check=False)
-    assert done.returncode == exit_code, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def test_the_design_page_lists_these_files():
