@@ -9,10 +9,13 @@ from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
+from packaging.version import Version
+
 FOLDER = Path(__file__).parent
 # Stands for the absolute path of the directory that the runs were made in.
 ROOT_PLACEHOLDER = b"@ROOT@"
-RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in FOLDER.glob("*.tar.xz"))
+RELEASES = sorted((path.name.removesuffix(".tar.xz") for path in FOLDER.glob("[0-9]*.tar.xz")), key=Version)
+LAYOUTS = "layouts"  # the archive of `layouts.py`
 
 
 @cache
@@ -29,7 +32,8 @@ def unpack(release: str, root: Path) -> None:
         path = root / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
-    _restamp_adapter(root)
+    if release != LAYOUTS:
+        _restamp_adapter(root)
 
 
 def _restamp_adapter(root: Path) -> None:

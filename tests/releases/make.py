@@ -229,15 +229,18 @@ def commit_of(release: str) -> str:
     return commits[release]
 
 
+def check_out(release: str, tree: Path) -> None:
+    sources = subprocess.run(["git", "archive", commit_of(release)], capture_output=True, check=True).stdout
+    tree.mkdir()
+    subprocess.run(["tar", "-x", "-C", tree], input=sources, check=True)
+
+
 def main(release: str) -> None:
-    commit = commit_of(release)
     with tempfile.TemporaryDirectory() as folder:
         tree = Path(folder).resolve() / "tree"
         work = tree.with_name("work")
-        tree.mkdir()
         work.mkdir()
-        sources = subprocess.run(["git", "archive", commit], capture_output=True, check=True).stdout
-        subprocess.run(["tar", "-x", "-C", tree], input=sources, check=True)
+        check_out(release, tree)
         write_data(work)
         with judge.mock_judge() as mock:
             make_runs(tree, work, mock.variables)
