@@ -60,7 +60,6 @@ KINDS = {
     "overlong_rows": Kind(RESULT, CHECK, "At least 5% of a dataset's rows were too long, or were skipped as bad."),
     "unused_path": Kind(RESULT, CHECK, "Training or evaluation lacks an entry of `data.path`, or all new rows."),
     "cell_types": Kind(RESULT, CHECK, "Your code gets a table's cells in types that it may not expect."),
-    "cell_conflict": Kind(RESULT, EVENT, "Your code used a table's cell in a way that differs for text and values."),
     "unbalanced_labels": Kind(RESULT, CHECK, "Desirable and undesirable responses are out of balance.", True),
     "data_changed": Kind(RESULT, EVENT, "The data changed when the run was resumed."),
     "rate_changed": Kind(RESULT, CHECK, "The run was resumed at another learning rate.", True),

@@ -9,7 +9,6 @@ from typing import Any
 
 from rlhf_cli.common.files import read_object
 from rlhf_cli.common.notices import CORRECTED_REWARD, notify
-from rlhf_cli.compat.corrected_cells import has_corrected_booleans
 from rlhf_cli.compat.corrected_inputs import had_pairs, has_other_frame, reads_other_format, reads_other_tokens
 from rlhf_cli.compat.foreign_references import has_foreign_references
 from rlhf_cli.compat.other_scripts import MIN_FRACTION_IN_RL, misread_rewards
@@ -139,7 +138,6 @@ def corrections_of_0_8(
         "frame": rewards.sources and format and has_other_frame(format, texts()),
         "other_tasks": has_foreign_references(rewards.config.sources, texts()),
         "quoted_scale": rewards.has_judge and has_doubtful_grades(run_dir),
-        "booleans": has_corrected_booleans(rewards, (text.columns for text in texts()), has_episode_code),
     }
     return [name for name in applies if applies[name]]
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.npy_cache import convert_npy_entry
-from rlhf_cli.compat.old_tables import has_misread_rows, report_changed_cells
+from rlhf_cli.compat.old_tables import has_misread_rows
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
@@ -19,7 +19,7 @@ from rlhf_cli.data.prepare.text import CutsEos
 from rlhf_cli.data.prepare.tokenized import TextFirst
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import ComparisonDataConfig, PromptDataConfig, RlConfig, StageConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, PromptDataConfig, StageConfig
 from rlhf_cli.options.schema.data import TextDataConfig
 from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 
@@ -135,8 +135,6 @@ def load_with_other_parser(
     """Return the data of an earlier parser, and its new record. Raises CheckpointError when the inputs have changed."""
     if not old.has_comparable_digest:
         return _migrate(run, data, prepare, old, entry)
-    if isinstance(run.config, RlConfig):
-        report_changed_cells(run.config, old)
     return _load_comparable(run, data, prepare, old, entry)
 
 

@@ -77,7 +77,7 @@ OPTIONS_0_5: Rows = [
     (EVERY_STAGE, "model.tiled_mlp", False),
     (EVERY_STAGE, "data.hold_out_per_path", False),
     (EVERY_STAGE, "data.row_weights", False),
-    ("ppo raft distill score generate evaluate annotate", "data.cell_types", "legacy"),
+    ("ppo raft distill score generate evaluate annotate", "data.cell_types", "text"),
     ("ppo raft distill", "train.micro_batch_tokens", None),
     ("ppo raft distill", "reward.batch_size", 16),
     ("ppo raft distill generate evaluate", "generation.max_new_tokens", 128),

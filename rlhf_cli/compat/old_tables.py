@@ -9,15 +9,13 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.parse.layouts import standard_row
-from rlhf_cli.data.prepare.record import Record
 from rlhf_cli.data.read.sources import open_eval_sources, open_sources, read_rows
 from rlhf_cli.data.read.streams import file_type
 from rlhf_cli.data.read.tables import ARROW_JSON
 from rlhf_cli.data.rows import TOOLS, Row
-from rlhf_cli.options.schema import PromptDataConfig, RlConfig
+from rlhf_cli.options.schema import PromptDataConfig
 
 LIST_IN_CELL = re.compile(r"""\s*\[\s*\{\s*['"](role|content|from|value|human|tool_calls|reasoning_content)['"]\s*:""")
 
@@ -49,16 +47,3 @@ def _was_decoded(row: Row, column: str, text: str) -> bool:
             with suppress(ValueError, SyntaxError):
                 return bool(parse(text.strip()) == row.values.get(column))
     return False
-
-
-def report_changed_cells(config: RlConfig, old: Record) -> None:
-    """Warn that a comparison of a cell with text, which was always false in release 0.6.0, may now be true."""
-    columns = sorted({name for source in old.sources for name in source.get("cell_types", ())})
-    has_code = config.environment.is_enabled or any(source.type == "function" for source in config.reward.sources)
-    is_from_0_7 = str(old.parser).endswith("/5")
-    if columns and has_code and not is_from_0_7 and config.data.cell_types == "auto":
-        notify(
-            "scoring_changed",
-            f"a table's cells ({', '.join(columns)}) now equal both their text and their value. If your code compares"
-            " a number or a boolean with text, its rewards change from here on; repeat the run in a new run_dir",
-        )

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.data.parse.cells import CELLS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.renderer import Renderer, renderer_for
@@ -314,6 +315,7 @@ class RunningEpisode:
 def row_of(prompt: Prompt) -> dict[str, Any]:
     """The row as the user's code gets it."""
     row = {**prompt.columns, **original_row(prompt.columns)}
+    row.pop(CELLS, None)
     row.setdefault("prompt", [message.as_dict() for message in prompt.messages or ()])
     if "tools" not in original_row(prompt.columns):
         row.pop("tools", None)

@@ -14,7 +14,6 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from rlhf_cli.common.children import signals_blocked
-from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import pinned
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import EnvironmentConfig, to_dict
@@ -101,10 +100,7 @@ class Session:
         try:
             channel.send_bytes(json.dumps([action, arguments], default=str).encode())
             if channel.poll(timeout + GRACE_SECONDS):
-                reply = dict(json.loads(channel.recv_bytes()))
-                for column, warning in reply.pop("cell_conflicts", {}).items():
-                    notify("cell_conflict", warning, subject=column)
-                return reply
+                return dict(json.loads(channel.recv_bytes()))
             failure = {"error": f"timed out after {timeout:g} seconds", "timed_out": True}
         except (EOFError, OSError):
             failure = {"error": "the tool's process exited"}

@@ -11,10 +11,9 @@ from typing import Any, NamedTuple, TypeVar
 from transformers.utils.chat_template_utils import get_json_schema
 
 from rlhf_cli.common.user_code import code_of, describe_error
-from rlhf_cli.common.user_code.cells import CELLS
+from rlhf_cli.data.parse.cells import as_written
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare.prompts import ToolsOfRow
-from rlhf_cli.data.rows import original_row
 from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load_functions, method_names
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
@@ -70,7 +69,7 @@ class Toolbox:
         """The environment of a row. Raises DataError if the row selects none."""
         if UNNAMED in self.environments:
             return self.environments[UNNAMED]
-        name = original_row(columns).get(CELLS, {}).get(SELECTOR, columns.get(SELECTOR))
+        name = as_written(columns, SELECTOR, columns.get(SELECTOR))
         if not isinstance(name, str) or name not in self.environments:
             raise DataError(
                 f"{source}: the column {SELECTOR!r} is {name!r}, but {self.config.factory} has only"

@@ -27,8 +27,6 @@ from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.common.children import protect_only_this_process, signals_blocked
 from rlhf_cli.common.user_code import code_of, describe_error
-from rlhf_cli.common.user_code.cell_uses import row_for
-from rlhf_cli.common.user_code.cells import CELLS, map_cells, tagged, take_conflicts
 from rlhf_cli.common.user_code.pinned import pin
 from rlhf_cli.environment.definitions import Tool, load_factories, load_functions, method_names
 
@@ -52,7 +50,6 @@ class EpisodeProcess:
         self.factories = factories
         self.tools = {function.__name__: function for function in functions}
         self.instance: Any = None
-        self.has_cells = False
         self.loop: asyncio.AbstractEventLoop | None = None
 
     def serve(self, channel: Connection) -> None:
@@ -77,15 +74,13 @@ class EpisodeProcess:
                     "details": self._truncated(describe_error(error, code)),
                 }
             sys.stdout.flush()
-            channel.send_bytes(json.dumps(reply | {"cell_conflicts": take_conflicts()}).encode())
+            channel.send_bytes(json.dumps(reply).encode())
 
     def reset(self, name: str, row: dict[str, Any], task_seed: int, seed: int) -> dict[str, Any]:
         """Make up the task with `task_seed`, which a group shares, and continue with the episode's own `seed`."""
         _seed(task_seed)
         self.instance = self.factories[name]()
         self.tools |= {method: getattr(self.instance, method) for method in method_names(type(self.instance))}
-        self.has_cells = CELLS in row
-        row = row_for(self.instance.reset, row)
         if _wants_seed(self.instance.reset) and row.get("seed") in (None, ""):
             row["seed"] = task_seed % 2**32
         observation = self._awaited(self.instance.reset(**row))
@@ -121,7 +116,7 @@ class EpisodeProcess:
             with suppress(Exception):
                 if not name.startswith("__"):
                     value = getattr(self.instance, name)
-                    text = json.dumps(map_cells(value, tagged) if self.has_cells else value, default=_plain)
+                    text = json.dumps(value, default=_plain)
                     if len(text) <= MAX_ATTRIBUTE_CHARS:
                         attributes[name] = json.loads(text)
         return attributes

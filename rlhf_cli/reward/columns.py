@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rlhf_cli.common.user_code.cells import CELLS, Cell
+from rlhf_cli.data.parse.cells import CELLS, as_written
 from rlhf_cli.data.parse.fields import ALIASES, find_column
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.media_mentions import IGNORED_PREFIX
@@ -96,7 +96,7 @@ def reference_text(text: ScoredText, index: int, configured: str, source: str, p
     if prefer_reply and isinstance(reply := text.columns.get(configured), Reply):
         return reply
     name, value = find_reference(text, configured) or (configured, column_of(text, configured))
-    value = original_row(text.columns).get(CELLS, {}).get(name, value)  # whatever the other rows hold
+    value = as_written(text.columns, name, value)
     if isinstance(value, list | tuple) and len(value) == 1:
         value = value[0]
     if isinstance(value, str | int | float):
@@ -121,7 +121,7 @@ def columns_to_store(text: ScoredText) -> dict[str, Any]:
 
 
 def cells_to_store(text: ScoredText) -> dict[str, Any]:
-    """Return the column with which a reward function gets the same cells from a result file as from its table."""
+    """Return the column with which a reward source gets the same cells from a result file as from its table."""
     texts = original_row(text.columns).get(CELLS)
     return {CELLS: texts} if texts else {}
 
@@ -160,8 +160,6 @@ def restored_columns(columns: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def as_text(value: Any) -> Any:
     """A number as a string (18.0 becomes "18"); any other value unchanged."""
-    if isinstance(value, Cell):
-        value = value.text if as_text(value.plain) == value.text else value.in_conflict("as a reference")
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     return str(value) if isinstance(value, int | float) else value

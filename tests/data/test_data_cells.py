@@ -1,16 +1,21 @@
 """The types with which the cells of tables reach rewards, and spreadsheet errors among them."""
 
+import json
+
 import pytest
 import torch
 
 from rlhf_cli.common import notices
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.environment.episode import row_of
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, RewardConfig, SourceConfig, build
+from rlhf_cli.reward.columns import reference_text
 from rlhf_cli.reward.rewards import open_rewards
-from rlhf_cli.stages.score.rows import scorable_rows
+from rlhf_cli.stages.score.rows import scorable_rows, score_line
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.notices import record_notices
 from tests.support.tables import write_table
@@ -22,6 +27,10 @@ def typed(prompts, responses, refuse, limit):
 
 def textual(prompts, responses, refuse):
     return [float(cell == "True") for cell in refuse]
+
+def exact_types(prompts, responses, refuse, limit):
+    codes = {bool: 1, int: 2, float: 3, type(None): 4}
+    return [10 * codes[type(refuse_)] + codes[type(limit_)] for refuse_, limit_ in zip(refuse, limit)]
 
 def verl(data_source, solution_str, ground_truth, extra_info=None):
     return float(ground_truth == "True")
@@ -57,17 +66,40 @@ def prompts(folder, cells, name="x", **options):
 @pytest.mark.parametrize("suffix", [".jsonl", ".csv", ".xlsx"])
 def test_every_kind_of_file_gives_the_same_rewards(tmp_path, suffix):
     assert score(tmp_path / f"a{suffix}", "typed")[0] == [2, 10.5, 0]
+    assert score(tmp_path / f"a{suffix}", "exact_types")[0] == [12, 13, 14]
     assert score(tmp_path / f"a{suffix}", "typed", cell_types="typed") == ([2, 10.5, 0], "")
 
 
-def test_a_function_that_expects_text_gets_it(tmp_path):
+def test_a_function_that_expects_text_is_told_of_the_option(tmp_path):
     rewards, warning = score(tmp_path / "a.csv", "textual")
-    assert rewards == [0, 1, 0]
+    assert rewards == score(tmp_path / "a.jsonl", "textual")[0] == [0, 0, 0]
     assert ("'refuse'" in warning, "data.cell_types=text" in warning, "'id'" in warning) == (True, True, False)
     assert warning.rstrip().endswith(" data.cell_types=text")
     assert score(tmp_path / "a.csv", "textual", cell_types="text") == ([0, 1, 0], "")
-    rewards, warning = score(tmp_path / "a.csv", "textual", cell_types="legacy")
-    assert (rewards, "'refuse'" in warning) == ([0, 1, 0], True)
+
+
+def test_an_environment_gets_the_same_row_from_a_table_as_from_jsonl(tmp_path):
+    found = []
+    for name in ("a.jsonl", "a.csv"):
+        path = write_table(tmp_path / name, [["prompt", "refuse", "limit"], ["a", False, 2], ["b", True, None]])
+        data = PromptDataConfig(path=path, cache_dir=str(tmp_path))
+        found.append([row_of(each) for each in prepare_prompts(data, TOKENIZER, TEMPLATES["none"], [].append).train])
+    assert json.dumps(found[0], sort_keys=True) == json.dumps(found[1], sort_keys=True)
+
+
+def test_a_result_file_keeps_the_text_of_cells_unless_they_are_edited(tmp_path):
+    table = [["prompt", "response", "gold", "limit"], ["a", "b", "TRUE", ""], ["c", "d", "false", "18.0"]]
+    rows = list(scorable_rows(SourceConfig(path=write_table(tmp_path / "a.csv", table))))
+    assert [reference_text(text, 0, "gold", "match") for _, (text,) in rows] == ["TRUE", "false"]
+    lines = [score_line(row, texts, [0.0], {}) for row, texts in rows]
+    write_rows(tmp_path / "a.jsonl", [*lines, lines[1] | {"limit": 5}])
+
+    def read(mode):
+        return [text for _, (text,) in scorable_rows(SourceConfig(path=str(tmp_path / "a.jsonl"), cell_types=mode))]
+
+    assert [text.columns["limit"] for text in read("auto")] == [None, 18.0, 5]
+    assert [text.columns["limit"] for text in read("text")] == ["", "18.0", 5]
+    assert reference_text(read("auto")[0], 0, "gold", "match") == "TRUE"
 
 
 @pytest.mark.parametrize(
@@ -85,11 +117,10 @@ def test_a_function_that_expects_text_gets_it(tmp_path):
     ],
 )
 def test_a_column_gets_its_type_only_where_nothing_is_lost(tmp_path, name, cells, auto, typed):
-    for mode, expected in {"text": None, "auto": auto, "typed": typed, "legacy": None}.items():
+    for mode, expected in {"text": None, "auto": auto, "typed": typed}.items():
         found = prompts(tmp_path, cells, name, cell_types=mode)
         assert repr([prompt.columns[name] for prompt in found.train]) == repr(expected or cells)
-        if mode != "legacy":
-            assert ("cell_types" in found.info[0]) == (mode == "auto" or (mode == "typed" and not typed))
+        assert ("cell_types" in found.info[0]) == (mode == "auto" or (mode == "typed" and not typed))
 
 
 def test_a_spreadsheet_error_is_not_a_reference_answer(tmp_path):
@@ -103,10 +134,10 @@ def test_a_spreadsheet_error_is_not_a_reference_answer(tmp_path):
 
 
 @pytest.mark.parametrize(("function", "reference"), [("typed", "reference"), ("verl", "refuse")])
-def test_a_column_with_a_conflict_is_named_in_the_closing_lines(tmp_path, function, reference):
+def test_a_converted_column_is_named_in_the_closing_lines(tmp_path, function, reference):
     score(tmp_path / "a.xlsx", function, reference)
     found = notices.affecting_result(notices.handler.notices)
-    assert {notice.kind.lifetime for notice in found if "'refuse'" in notice.message} == {notices.CHECK, notices.EVENT}
+    assert [notice.name for notice in found if "'refuse'" in notice.message] == ["cell_types"]
 
 
 def test_the_types_that_a_server_gets_are_reported(tmp_path):

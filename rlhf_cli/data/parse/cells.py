@@ -1,7 +1,7 @@
 """Give the extra columns of a CSV file or a workbook the types that they would have in JSON (`data.cell_types`).
 
 A column has one type, which all its cells decide together. Under `auto`, a row also keeps the text of its
-numbers, booleans and empty cells, from which Python code gets cells that act as both.
+converted cells in CELLS, since a source may name any column as its reference.
 """
 
 from __future__ import annotations
@@ -14,17 +14,18 @@ from dataclasses import replace
 from typing import Any
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.common.user_code.cells import CELLS, scalar_of
 from rlhf_cli.data import rows
 from rlhf_cli.data.parse.fields import ALIASES, SPREADSHEET_ERRORS, find_column
 from rlhf_cli.data.parse.literals import parse_literal
 from rlhf_cli.options.schema import SourceConfig
 
+CELLS = "rlhf_cell_text"
+NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]+)?([eE][+-]?[0-9]{1,2})?")
 REFERENCES = {"reference", "ground_truth", "reward_model.ground_truth", "solution", *ALIASES["response"]}
 RESEMBLES_VALUE = re.compile(r"[-+\u2212(]?[0-9.,\s]*[0-9][-%)]?|nan?|n/a|null|none", re.IGNORECASE)
 BOOLEANS = "booleans"
 NUMBERS = "numbers"
-DECIMALS = "decimals"  # numbers that would be printed differently, such as 1.10
+DECIMALS = "text, since a number such as 1.10 would be printed differently"
 JSON = "lists or objects"
 OTHER = "other"  # neither words nor a value: 007, 1,5 and NA
 TEXT = "text"
@@ -38,11 +39,11 @@ def read_cell(cell: str, parses_lists: bool = True) -> tuple[str | None, Any]:
     text = cell.strip()
     if not text or text in SPREADSHEET_ERRORS:
         return None, None
-    value = scalar_of(text)
-    if isinstance(value, bool):
-        return BOOLEANS, value
-    if value is not None:
-        return (NUMBERS if repr(value) == text else DECIMALS), value
+    if len(text) <= len("false") and text.lower() in ("true", "false"):
+        return BOOLEANS, text.lower() == "true"
+    if found := NUMBER.fullmatch(text):
+        number = float(text) if found[2] or found[3] else int(text)
+        return (NUMBERS if repr(number) == text else DECIMALS), number
     if text.startswith(("[", "{")) and text.endswith(("]", "}")):
         if not parses_lists:
             return JSON, cell
@@ -63,15 +64,16 @@ def column_types(table: Iterable[rows.Row | rows.RowError], mode: str) -> dict[s
 
 def _column_type(name: str, found: set[str | None], mode: str) -> str | None:
     found.discard(None)
-    has_cells = mode == "auto" and name not in REFERENCES
-    is_typed = mode == "typed" or (has_cells and not found & {DECIMALS, JSON})
-    found = {NUMBERS if kind == DECIMALS else kind for kind in found}
-    if is_typed and found in ({BOOLEANS}, {NUMBERS}, {JSON}):
-        return found.pop()
-    if BOOLEANS in found:
+    is_automatic = mode == "auto" and name not in REFERENCES
+    kinds = {NUMBERS if kind == DECIMALS else kind for kind in found}
+    if mode == "typed" and kinds in ({BOOLEANS}, {NUMBERS}, {JSON}):
+        return kinds.pop()
+    if is_automatic and kinds in ({BOOLEANS}, {NUMBERS}):
+        return DECIMALS if DECIMALS in found else kinds.pop()
+    if BOOLEANS in kinds:
         return TEXT_BOOLEANS
-    lacks_words = bool(found) and TEXT not in found and mode != "legacy"
-    return DOUBTFUL if lacks_words or (has_cells and NUMBERS in found) else None
+    lacks_words = bool(kinds) and TEXT not in kinds
+    return DOUBTFUL if lacks_words or (is_automatic and NUMBERS in kinds) else None
 
 
 def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: dict[str, str]) -> rows.ParsedRow:
@@ -85,12 +87,13 @@ def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: d
         cell = columns.get(name, original.get(name))  # the parser has already read some, such as `tools`
         if not (isinstance(cell, str) and type(original.get(name)) is str):
             continue
-        if mode == "auto" and _key(name) not in REFERENCES and _is_scalar(cell):
-            texts["label" if is_labelled and name == label_or_answer else name] = cell
         kind = types.get(_key(name), "")
         is_converted = kind in (BOOLEANS, NUMBERS, JSON)
+        passed_as = "label" if is_labelled and name == label_or_answer else name
         if kind and not (is_converted and mode == "typed"):
-            seen[name] = kind if seen.get(name, kind) == kind else MIXED
+            seen[passed_as] = kind if seen.get(passed_as, kind) == kind else MIXED
+        if is_converted and mode == "auto":
+            texts[passed_as] = cell
         if is_converted:
             original[name] = read_cell(original[name])[1]
             if name in columns:
@@ -100,11 +103,7 @@ def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: d
     return replace(row, columns=rows.RowColumns(columns, original | ({CELLS: texts} if texts else {})))
 
 
-def _is_scalar(cell: str) -> bool:
-    return read_cell(cell, parses_lists=False)[0] in (None, BOOLEANS, NUMBERS, DECIMALS)
-
-
-def with_stored_cells(row: rows.ParsedRow, data: SourceConfig) -> rows.ParsedRow:
+def with_stored_cells(row: rows.ParsedRow, data: SourceConfig, seen: dict[str, str]) -> rows.ParsedRow:
     """Restore the cells of a row that `rlhf generate` or `score` took from a table, except those edited since."""
     stored = row.columns.get(CELLS)
     if CELLS not in row.columns:
@@ -117,14 +116,20 @@ def with_stored_cells(row: rows.ParsedRow, data: SourceConfig) -> rows.ParsedRow
     texts = {}
     for name, value in columns.items():
         text = stored.get(data.columns.get(name, name))
-        if isinstance(text, str) and _is_scalar(text) and value in (text, scalar_of(text)):
+        if isinstance(text, str) and not isinstance(value, str) and value == read_cell(text, parses_lists=False)[1]:
             texts[name] = text
     if data.cell_types == "auto":
         original[CELLS] = texts
-    elif data.cell_types != "typed":
+        seen |= {name: kind for name, text in texts.items() if (kind := read_cell(text)[0])}
+    elif data.cell_types == "text":
         columns |= texts
         original |= texts
     return replace(row, columns=rows.RowColumns(columns, original))
+
+
+def as_written(columns: Mapping[str, Any], name: str, value: Any) -> Any:
+    """Return the text of a cell that `auto` has converted, and any other value unchanged."""
+    return rows.original_row(columns).get(CELLS, {}).get(name, value)
 
 
 def with_label(row: rows.LabelledRow) -> rows.RowColumns:
@@ -133,12 +138,12 @@ def with_label(row: rows.LabelledRow) -> rows.RowColumns:
     return rows.RowColumns({**row.columns, "label": row.label}, {CELLS: texts} if texts else None)
 
 
-def spreadsheet_errors(row: rows.ParsedRow, mode: str) -> Iterator[tuple[str, str]]:
+def spreadsheet_errors(row: rows.ParsedRow) -> Iterator[tuple[str, str]]:
     """Yield each extra column that holds an error value, with a warning. Raises RowError for a reference answer."""
     for name, cell in row.columns.items():
         if isinstance(cell, str) and cell.strip() in SPREADSHEET_ERRORS:
             error = rows.RowError(row.source, f"field {name!r} is a spreadsheet error", f"got {cell!r}")
-            if _key(name) in REFERENCES and mode != "legacy":
+            if _key(name) in REFERENCES:
                 raise error
             yield name, f"{error}. If a reward reads this column, correct or remove such rows"
 
@@ -149,7 +154,7 @@ def report_types(infos: Iterable[Mapping[str, Any]], who: str, takes: Callable[[
         if kinds := {name: kind for name, kind in info.get("cell_types", {}).items() if takes(name)}:
             columns = [f"{name!r} as {kind}" for name, kind in kinds.items()]
             notify(
-                "suspect_data" if set(kinds.values()) == {DOUBTFUL} else "cell_types",
+                "suspect_data" if set(kinds.values()) <= {DOUBTFUL, DECIMALS} else "cell_types",
                 f"{info['path']}: a table's cells have no types, and {who} gets {'; '.join(columns)}. If the code"
                 " expects typed values, set data.cell_types=typed, and give each column one kind of value. For plain"
                 " strings, which the code converts itself, add this to the command: data.cell_types=text",

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.common.user_code.cells import CELLS
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images, digest_of
@@ -193,9 +192,12 @@ class RowParser:
             if isinstance(parsed, rows.PairRow) and parsed.prompt is None:
                 self._check_missing_prompt(source, raw.file_number, parsed)
             if not self._row_format and not source.stats.listed_columns.issuperset(parsed.columns):
-                _record_unread_columns(source.stats, other_columns(row, raw.format, parsed), [CELLS, *image_columns])
+                read = [cells.CELLS, *image_columns]
+                _record_unread_columns(source.stats, other_columns(row, raw.format, parsed), read)
             columns = RowColumns(_as_saved(parsed.columns, row), _as_saved(values, row))
-            parsed = cells.with_stored_cells(replace(parsed, columns=columns, line=row.line), data)
+            parsed = cells.with_stored_cells(
+                replace(parsed, columns=columns, line=row.line), data, source.stats.cell_types
+            )
             if row.storage == "table" and not isinstance(data, TokenSourceConfig):
                 parsed = _with_cell_types(source, raw.file_number, parsed)
         except RowError as error:
@@ -251,7 +253,7 @@ def _as_saved(values: Mapping[str, Any], row: rows.Row) -> Mapping[str, Any]:
 def _with_cell_types(source: Source, file_number: int, row: rows.ParsedRow) -> rows.ParsedRow:
     """A table's row as rewards and environments get it."""
     mode = source.data.cell_types
-    for name, warning in cells.spreadsheet_errors(row, mode):
+    for name, warning in cells.spreadsheet_errors(row):
         source.warn(warning, f"errors in {name}")
     if mode == "text" or not (row.columns or isinstance(row, rows.DialogueRow | rows.LabelledRow)):
         return row

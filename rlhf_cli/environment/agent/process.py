@@ -21,8 +21,6 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.user_code import code_of, describe_error, import_afresh
-from rlhf_cli.common.user_code.cell_uses import row_for
-from rlhf_cli.common.user_code.cells import take_conflicts
 from rlhf_cli.environment.agent.endpoint import HOST, Endpoint, Exchange, server_config
 from rlhf_cli.environment.agent.parameters import Json
 from rlhf_cli.environment.agent.warm_up import warm_up
@@ -96,7 +94,7 @@ class AgentProcess:
         except ConfigError as error:
             return {"fault": error.problems[0].message}
         try:
-            result = function(row_for(function, self.start["row"]))
+            result = function(self.start["row"])
             if inspect.isawaitable(result):
                 result = asyncio.new_event_loop().run_until_complete(result)
         except BaseException as error:
@@ -127,8 +125,7 @@ class AgentProcess:
     def _send(self, event: Json) -> None:
         rejections = self.endpoint.rejections[:MAX_REJECTIONS]
         self.endpoint.rejections.clear()
-        remarks = {"rejections": rejections, "cell_conflicts": take_conflicts()}
-        self.channel.send_bytes(json.dumps(event | remarks).encode())
+        self.channel.send_bytes(json.dumps(event | {"rejections": rejections}).encode())
 
 
 def _shortened(text: str) -> str:

@@ -63,12 +63,12 @@ class SourceConfig(Options):
     revision: str | None = opt(None, "branch, tag or commit of the Hub datasets in path; per entry: NAME@REVISION")
     format: DataFormat = opt("auto", "format of the rows; auto = detect it from the column names")
     columns: dict[str, str] = opt({}, "maps standard column names to yours, e.g. {prompt: question, response: answer}")
-    cell_types: Literal["auto", "typed", "text", "legacy"] = opt(
+    cell_types: Literal["auto", "typed", "text"] = opt(
         "auto",
-        "extra columns of CSV and Excel files, for rewards and environments: text = strings (recommended); typed = a"
-        " column of one kind is converted, also reference answers and JSON; auto = numbers and booleans act as both"
-        " text and values, for existing code; legacy is for resuming older runs",
-        before="legacy",
+        "extra columns of CSV and Excel files, for rewards and environments: auto = a column of numbers or booleans is"
+        " converted, unless it is a reference answer or a cell such as 1.10 would change; typed = those too, and JSON;"
+        " text = strings",
+        before="text",
     )
     limit: int | None = opt(None, "read only this many rows", ge=1)
     on_bad_row: Literal["error", "skip"] = opt("error", "stop at an invalid row, or skip and count it")

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rlhf_cli.common.user_code.cells import map_cells
+from rlhf_cli.data.parse.cells import as_written
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.columns import find_reference
 from rlhf_cli.reward.function.arguments import completion_ids, ground_truth
@@ -49,9 +49,9 @@ class _WithoutLength(dict[str, Any]):
 
 def reward_input(text: ScoredText, reference: str, tokenizer: Any) -> dict[str, Any]:
     """Return the dict for a response. A reference that is not a string keeps its type, as in EasyR1."""
-    _, truth = find_reference(text, reference) or ("", None)
+    name, truth = find_reference(text, reference) or ("", None)
     if isinstance(truth, str):
         truth = ground_truth(text, (), reference)
-    item = {"response": text.transcript, "ground_truth": map_cells(truth, lambda cell: cell.text)}
+    item = {"response": text.transcript, "ground_truth": as_written(text.columns, name, truth)}
     ids = completion_ids(text, tokenizer)
     return _WithoutLength(item) if ids is None else item | {LENGTH: len(ids)}

@@ -15,7 +15,6 @@ import torch
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
-from rlhf_cli.common.user_code.cells import as_value, map_cells
 from rlhf_cli.common.user_code.pinned import read_source
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
@@ -36,7 +35,6 @@ from rlhf_cli.reward.columns import (
 )
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.function import arguments, conventions, easyr1
-from rlhf_cli.reward.function.cell_calls import CellCaller
 from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VERL_BATCH_ARGUMENTS, Convention
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
@@ -98,7 +96,6 @@ class FunctionSource:
             self.function = conventions.call_factory(self.function, kwargs, key)
             kwargs = {}
         self.code = code_of(self.function)
-        self.cells = CellCaller(f"reward source {name!r}", self.code, self.takes_column)
         self.parameters = conventions.read_parameters(self.function)
         function_name = str(config.function).rpartition(".")[2]
         self.convention: Convention = self._choose_convention(function_name)
@@ -197,9 +194,6 @@ class FunctionSource:
         return rewards
 
     def _call_convention(self, texts: Sequence[ScoredText]) -> Any:
-        return self.cells.call(self._call_once, texts)
-
-    def _call_once(self, texts: Sequence[ScoredText]) -> Any:
         match self.convention:
             case "rlhf":
                 return self._call_ours(texts)
@@ -503,7 +497,7 @@ class FunctionSource:
 
     def _observe(self, name: str, value: Any) -> None:
         try:
-            values = torch.as_tensor(map_cells(value, as_value), dtype=torch.float64)
+            values = torch.as_tensor(value, dtype=torch.float64)
         except (TypeError, ValueError, RuntimeError):  # verl's functions also return strings, such as the prediction
             return
         total = values.sum().item()
@@ -521,4 +515,4 @@ class FunctionSource:
             for index, text in enumerate(texts):
                 line = {"reward": self.name, "iteration": step, "source": text.source, "response": text.response}
                 line |= {name: values[index] for name, values in extra.items() if len(values) == len(texts)}
-                file.write(json.dumps(map_cells(line, lambda cell: cell.plain), default=str) + "\n")
+                file.write(json.dumps(line, default=str) + "\n")
