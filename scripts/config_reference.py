@@ -49,8 +49,7 @@ AUTOMATIC_HEAD = """\
 ## Automatic values
 
 A run [chooses and keeps](topics/automatic.md) these values, unless you set them. `ppo` includes `grpo`. The last column
-lists the measurements and the other options that a value depends on. `defaults_of` can change it too, and so can the
-parent of a branch.
+lists the measurements and the other options that a value depends on. The parent of a branch can change it too.
 """
 TOP_LEVEL = "run"  # the page of the options outside any section
 CHAT = "chat"
@@ -175,7 +174,7 @@ def inputs_of(rule: AutomaticRule) -> str:
         elif read is not PARENT:
             measured.append(read.name)
     known = {"method", *(key for name in stages_of(rule) for key in STAGES[name].options)}
-    others = [key for key in dict.fromkeys(keys) if key in known and key not in (*rule.options, "defaults_of")]
+    others = [key for key in dict.fromkeys(keys) if key in known and key not in rule.options]
     return ", ".join([*measured, *map(code, others)])
 
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rlhf_cli.common.files import read_yaml
+from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import AlarmConfig, RlConfig
 
@@ -30,7 +31,7 @@ def without_old_limits(config: RlConfig, run_dir: Path) -> RlConfig:
     given = _given_options(run_dir, config.models.continued_run)
     if given is None or config.alarms is None:
         return config
-    defaults = DEFAULTS_0_5 if config.defaults_of == "0.5.0" else DEFAULTS_0_6
+    defaults = DEFAULTS_0_5 if started_before(run_dir, "0.6.0") else DEFAULTS_0_6
     unset = {
         name: getattr(AlarmConfig(), name)
         for name, default in defaults.items()

@@ -6,7 +6,6 @@ a deleted line from an omitted argument.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -21,9 +20,10 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES, Chosen
 from rlhf_cli.options.automatic.table import composed_inputs
 from rlhf_cli.options.schema import StageInfo, flatten
-from rlhf_cli.options.schema.edits import option_in, overlap
-from rlhf_cli.options.schema.options import is_unset
-from rlhf_cli.options.schema.upgrade import contains
+from rlhf_cli.options.schema.edits import contains, option_in, overlap
+from rlhf_cli.options.schema.options import is_unset, item_class
+from rlhf_cli.options.schema.sections import mapping
+from rlhf_cli.store.run_files import read_choices
 
 CHOICES_VERSION = 1
 # Groups that only decide how the work is laid out on the hardware.
@@ -62,8 +62,7 @@ class Origin(NamedTuple):
 def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
     """Remember the recipe and groups of a run, to tell a changed recipe file from the choice of another recipe."""
     merged = origin.merged
-    given = merged.options_from(Source.REPEATED, *USER)
-    given |= {key for key in merged.stage.options if contains(merged.own_values, key.split("."))}  # such as ~KEY
+    given = given_options(merged)
     last = {"last_command": {"stage": merged.stage.name, "words": origin.words} if origin.words else None}
     if is_new:
         choices = {"command": merged.stage.name, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
@@ -72,15 +71,29 @@ def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
         rest = {"given": sorted(given), "time": origin.time and origin.time.isoformat(), "automatic": automatic}
         typed = [key for key, layer in merged.winners.items() if layer.source is Source.ARGUMENT]
         rest |= {"files": _from_files(origin), "entries": [key for key in typed if list_of(merged.stage, key)]}
+        rest |= {"named": named_in_entries(merged.stage, merged.raw)}
         write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest, **last})
-    elif recorded := _read_choices(run_dir):
+    elif recorded := read_choices(run_dir):
         replaced = ["deepspeed"] if origin.deepspeed_file else []
         if "files" not in recorded or _names_same_files(origin, recorded):
             replaced += recorded.get("files", {}).get("groups", [])
             recorded["files"] = _from_files(origin)
         groups = {group: choice for group, choice in recorded["groups"].items() if group not in replaced}
         given.update(recorded.get("given", []))
+        recorded["named"] = recorded.get("named", {}) | named_in_entries(merged.stage, merged.own_values)
         write_json(run_dir / CHOICES, recorded | last | {"groups": groups | origin.groups, "given": sorted(given)})
+
+
+def given_options(merged: Merged) -> set[str]:
+    """Return the options that the user sets."""
+    given = merged.options_from(Source.REPEATED, *USER)
+    return given | {key for key in merged.stage.options if contains(merged.own_values, key.split("."))}  # such as ~KEY
+
+
+def named_in_entries(stage: StageInfo, values: Mapping[str, Any]) -> dict[str, list[list[str]]]:
+    """Return the options that are written in each entry of the lists of sections among these nested values."""
+    lists = {key: option_in(values, key) for key, field in stage.options.items() if item_class(field.type)}
+    return {key: [sorted(mapping(entry)) for entry in value] for key, value in lists.items() if isinstance(value, list)}
 
 
 def _from_files(origin: Origin) -> dict[str, list[str]]:
@@ -108,7 +121,7 @@ def required_options(stage: StageInfo) -> set[str]:
 
 def edited_in_files(origin: Origin, run_dir: Path) -> set[str]:
     """Return the options that had their value from a line that the user's files no longer have."""
-    recorded = _read_choices(run_dir)
+    recorded = read_choices(run_dir)
     if not (recorded and _names_same_files(origin, recorded)):
         return set()
     stage = origin.merged.stage
@@ -121,7 +134,7 @@ def edited_in_files(origin: Origin, run_dir: Path) -> set[str]:
 
 def omitted_options(origin: Origin, run_dir: Path) -> set[str]:
     """Return the options that earlier commands have set, by name or with a choice that this command lacks."""
-    recorded = _read_choices(run_dir)
+    recorded = read_choices(run_dir)
     if recorded is None:
         return set()
     if recorded["recipe"] and not origin.recipe:
@@ -131,23 +144,13 @@ def omitted_options(origin: Origin, run_dir: Path) -> set[str]:
 
 def recorded_keys(run_dir: Path, name: str) -> set[str]:
     """Return the `entries` of lists that a run's arguments set, or the `automatic.set_options` that no rule chose."""
-    return set(option_in(_read_choices(run_dir), name) or ())
+    return set(option_in(read_choices(run_dir), name) or ())
 
 
 def started_at(run_dir: Path) -> datetime | None:
     """The time that `${now:...}` had when the run was started."""
-    time = (_read_choices(run_dir) or {}).get("time")
+    time = (read_choices(run_dir) or {}).get("time")
     return datetime.fromisoformat(time) if time else None
-
-
-def _read_choices(run_dir: Path) -> dict[str, Any] | None:
-    """None for a run that predates the file, or whose file is corrupt."""
-    try:
-        recorded = json.loads((run_dir / CHOICES).read_text(encoding="utf-8"))
-        is_valid = {"command", "recipe"} <= recorded.keys() and isinstance(recorded["groups"], dict)
-    except (OSError, ValueError, KeyError, AttributeError):
-        return None
-    return recorded if is_valid else None
 
 
 def newly_chosen(
@@ -161,7 +164,7 @@ def newly_chosen(
     """
     stage = origin.merged.stage
     given_before = []
-    if recorded := _read_choices(run_dir):
+    if recorded := read_choices(run_dir):
         is_other_recipe = _names_other_recipe(origin, recorded, is_complete, is_branch)
         before = recorded["groups"]
         compared = {*origin.groups, *before} if is_complete else origin.groups

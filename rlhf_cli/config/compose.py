@@ -14,9 +14,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.old_merge import CURRENT, MergeRules, kept_meaning, merge_rules
-from rlhf_cli.compat.recipe_lag import without_recipe_lag
-from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.config import automatic
 from rlhf_cli.config.branch_point import continued_run, with_branch_point
 from rlhf_cli.config.choices import Origin, started_at
@@ -25,7 +22,7 @@ from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import misplaced_value
 from rlhf_cli.config.layers import BY_STAGE, USER, VARS, Source, split_unknown, unknown_options
 from rlhf_cli.config.merge import Merged
-from rlhf_cli.config.request import Draft, merge_with_defaults, read_request
+from rlhf_cli.config.request import Draft, merge_request, read_request
 from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import omitted_arguments, over_run
@@ -36,7 +33,7 @@ from rlhf_cli.options.automatic.composed import PlannedCommand, read_chosen
 from rlhf_cli.options.automatic.table import composed_options
 from rlhf_cli.options.schema import STAGES, to_dict
 from rlhf_cli.options.schema.edits import option_in
-from rlhf_cli.options.schema.upgrade import reset_unread
+from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.policies import with_sweep_runs
 
@@ -128,20 +125,11 @@ def compose_stage(
     stage = STAGES[stage_name]
     now = now or datetime.now()
     request = read_request(stage, words, chain)
-    draft = merge_with_defaults(stage, request, now)
-    if (named := merge_rules(draft.origin.merged.values["defaults_of"])) != CURRENT:
-        request = read_request(stage, words, chain, named)
-        draft = merge_with_defaults(stage, request, now)
+    draft = merge_request(stage, request, now)
     config = draft.origin.merged.checked[0]
     resumed = resumed_run(config, run_dir) if resumes else stored_run
-    rules = _merge_rules(config, resumed)
-    kept = []
-    if resumed and (rules != named or draft.origin.time):
-        started = started_at(resumed) or now
-        current = merge_with_defaults(stage, request, started)
-        draft = merge_with_defaults(stage, read_request(stage, words, chain, rules), started)
-        kept = [problem for problem in current.problems if problem not in draft.problems]
-        kept += kept_meaning(resumed, draft.origin.merged.values, current.origin.merged.values)
+    if resumed and draft.origin.time:
+        draft = merge_request(stage, request, started_at(resumed) or now)
     if draft.origin.merged.values["run_dir"] != config.run_dir:  # it keeps today's time
         merged = draft.origin.merged.with_options({"run_dir": config.run_dir})
         draft = draft._replace(origin=draft.origin._replace(merged=merged))
@@ -154,7 +142,7 @@ def compose_stage(
         raise ConfigError([*draft.problems, *error.problems]) from None
     if not draft.is_readable:
         raise ConfigError(composed.problems)
-    return composed._replace(recipe=request.name, unread=[*kept, *composed.unread])
+    return composed._replace(recipe=request.name)
 
 
 def with_named_runs(draft: Draft) -> Draft:
@@ -173,24 +161,21 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
     requested = draft.origin.merged
     parent = continued_run(requested.checked[0])
     is_branch = bool(option_in(requested.values, "ppo.continue_from"))  # which trains the same weights as its parent
-    rules = _merge_rules(requested.checked[0], resumed)
-    is_lenient = draft.is_lenient or is_branch or not rules.is_layered
-    merged, notes = (requested, []) if is_lenient else with_lora_on(requested, rules)
-    without_lag = without_recipe_lag(merged.values, merged.own_values)
-    origin = draft.origin._replace(merged=merged.with_options(merged.differences(without_lag), Source.SHIPPED))
+    is_lenient = draft.is_lenient or is_branch
+    merged, notes = (requested, []) if is_lenient else with_lora_on(requested)
+    origin = draft.origin._replace(merged=merged)
     of_runs: list[str] = []
     omitted = None
     if not draft.is_constructed:
-        origin, of_runs = _with_rules(origin, parent, resumed)
+        origin, of_runs = _with_rules(origin, parent)
     if resumed:
         merged, of_runs = over_run(origin, resumed, Source.STORED)
         of_runs += changes_since(resumed, origin.deepspeed_file, merged.values)
         omitted = omitted_arguments(origin, merged, resumed)
-        chosen = origin.chosen if merged.values["resume"] == "redo" else read_chosen(resumed)
-        origin = origin._replace(merged=merged, chosen=chosen)
+        origin = origin._replace(merged=merged, chosen=read_chosen(resumed))
     merged = origin.merged
     config, _, unmet = merged.checked
-    errors, unread = unread_options(merged, rules, is_lenient)
+    errors, unread = unread_options(merged, is_lenient)
     if not (resumed or parent):
         errors += unread_normalize(config, origin)
     problems = [*draft.problems, *_value_problems(requested, merged), *_as_shown(requested, errors)]
@@ -211,15 +196,10 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
     )
 
 
-def _with_rules(origin: Origin, parent: Path | None, resumed: Path | None) -> tuple[Origin, list[str]]:
-    """Return the layers of a new run or a branch, and notes for the user.
-
-    A resumed run gets the rules of its own release, so that an upgrade alone never makes resume=redo replace it.
-    """
+def _with_rules(origin: Origin, parent: Path | None) -> tuple[Origin, list[str]]:
+    """Return the layers of a new run or a branch, and notes for the user."""
     before, notes = over_run(origin, parent, Source.INHERITED) if parent else (origin.merged, [])
-    release = release_of_defaults(before.values["defaults_of"], StoredRun.open(resumed).manifest if resumed else {})
-    options, chosen = automatic.choose(origin, before.with_options({"defaults_of": release}), parent)
-    options.pop("defaults_of", None)
+    options, chosen = automatic.choose(origin, before, parent)
     merged = before.with_options(options, Source.RULE)
     if parent:
         differences = before.differences(merged.values)
@@ -257,11 +237,6 @@ def _as_shown(merged: Merged, problems: list[Problem]) -> list[Problem]:
             problem = problem._replace(message=f"{problem.message} (in {merged.place(problem.key)})")
         placed.append(problem)
     return merged.spelling.applied(placed)
-
-
-def _merge_rules(config: Any, resumed: Path | None) -> MergeRules:
-    stored = StoredRun.open(resumed).config["defaults_of"] if resumed else None
-    return merge_rules(config.defaults_of or stored, resumed)
 
 
 def resumed_run(config: Any, run_dir: Path | None) -> Path | None:

@@ -83,9 +83,6 @@ def _reject_late_edits(config: Any, source: Composed | None) -> None:
     if source is not None and config.resume == "redo" != source.values["resume"]:
         reason = "without it, compose() fills in a stored run's values, which would hide what the program has changed"
         raise ConfigError(Problem("resume", f'pass "resume=redo" among the overrides of compose(); {reason}'))
-    if source is not None and config.defaults_of != source.values["defaults_of"]:
-        advice = f'pass "defaults_of={config.defaults_of or "null"}" among the overrides of compose()'
-        raise ConfigError(Problem("defaults_of", f"{advice}, which fills in the defaults"))
     section = getattr(config, "deepspeed", None)
     if isinstance(path := getattr(section, "json", None), str | Path):
         advice = f'pass "deepspeed.json={path}" among the overrides of compose()'

@@ -15,9 +15,19 @@ from rlhf_cli.config.layers import VARS, Layer, Source, split_unknown
 from rlhf_cli.config.spelling import Spelling, aliased
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import StageInfo, to_dict
-from rlhf_cli.options.schema.edits import ABSENT, Keys, Whole, dotted, is_index, leaves, option_in, overlap, value_at
+from rlhf_cli.options.schema.edits import (
+    ABSENT,
+    Keys,
+    Whole,
+    contains,
+    dotted,
+    is_index,
+    leaves,
+    option_in,
+    overlap,
+    value_at,
+)
 from rlhf_cli.options.schema.options import collect
-from rlhf_cli.options.schema.upgrade import contains
 
 OF_RUNS = (Source.INHERITED, Source.STORED)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from rlhf_cli.compat.old_merge import MergeRules
 from rlhf_cli.config.applicable import has_option
 from rlhf_cli.config.defaults_list import NO_CHOICE, DefaultsList, entries_of_choice
 from rlhf_cli.config.layers import BY_STAGE, Layer, Source, file_layers, listed_stages
@@ -17,9 +16,7 @@ from rlhf_cli.options.schema import StageInfo
 from rlhf_cli.options.schema.edits import option_in
 
 
-def layers_of_files(
-    stage: StageInfo, search: SearchPath, files: DefaultsList, typed: Mapping[str, int], rules: MergeRules
-) -> list[Layer]:
+def layers_of_files(stage: StageInfo, search: SearchPath, files: DefaultsList, typed: Mapping[str, int]) -> list[Layer]:
     """Return the layers of a defaults list, and add the presets that its files choose to `files`.
 
     Args:
@@ -42,7 +39,7 @@ def layers_of_files(
             files.own_choices[group] = choice
 
     for position, layer in enumerate(listed, 1):
-        for group, choice in _overrides(stage, search, layer, files, typed) if rules.by_position else ():
+        for group, choice in _overrides(stage, search, layer, files, typed):
             if choice in search.own_options(group) and choice == files.choices[group] and group in files.listed:
                 positions[group] = position - 0.5  # the user's own file keeps its place, as in Hydra
             else:
@@ -54,11 +51,9 @@ def layers_of_files(
                 choose(group, choice, _preset(stage, search, group, choice), position)
             elif layer.section or all(wrong_choice(other, group, choice) for other in others):
                 search.problems.append(Problem(group, f"{wrong} (in {layer.place(group)})"))
-        search.problems += _null_problems(stage, layer, layers) if rules.by_position else ()
+        search.problems += _null_problems(stage, layer, layers)
         is_second = layer.group not in typed and any(earlier.group == layer.group for earlier in layers)
-        if layer.group and layer.section and not rules.is_layered:
-            layers.append(layer._replace(group="", source=Source.FILE))
-        elif layer.group and layer.file and (layer.section or is_second):
+        if layer.group and layer.file and (layer.section or is_second):
             choose(layer.group, layer.file.path.stem, [layer], position)
         else:
             is_users = layer.group in files.own_choices or (layer.file and not layer.file.is_shipped)

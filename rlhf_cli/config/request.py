@@ -5,20 +5,16 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from rlhf_cli.compat import old_defaults
-from rlhf_cli.compat.kept_checkpoints import with_default_checkpoints
-from rlhf_cli.compat.old_merge import CURRENT, MergeRules
-from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.interpolation import resolve
-from rlhf_cli.config.layers import BY_STAGE, STAGE_ARGUMENTS, VARS, Layer, Source, is_same, listed_stages
+from rlhf_cli.config.layers import STAGE_ARGUMENTS, VARS, Layer, Source, is_same, listed_stages
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.owners import misplaced, option_owners, owners_of, skip_warning, training_owners, with_owners_named
 from rlhf_cli.config.presets import layers_of_files
@@ -30,10 +26,12 @@ from rlhf_cli.config.words import CONF, CONFIG_DIR, Words, parse_words
 from rlhf_cli.errors import ConfigError, Problem, masked, visible
 from rlhf_cli.options.schema import STAGES, StageInfo
 from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at
-from rlhf_cli.options.schema.options import nearest, nested
-from rlhf_cli.options.schema.upgrade import upgraded
+from rlhf_cli.options.schema.options import nearest
+from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
+from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.history import noted_history
 from rlhf_cli.store.layout import RUN_CONFIG, is_run
+from rlhf_cli.store.upgrade import upgrade_config
 
 NO_FILE = "the command line"
 
@@ -76,7 +74,6 @@ class Request(NamedTuple):
     layers: list[Layer]
     hydra: dict[str, str]
     draft: Draft
-    rules: MergeRules
 
 
 def _read_root(stage: StageInfo, arguments: list[str]) -> tuple[SearchPath, str]:
@@ -113,33 +110,31 @@ def read_request(
     stage: StageInfo,
     arguments: list[str],
     chain: Sequence[str] = (),
-    rules: MergeRules = CURRENT,
     others: Sequence[StageInfo] = (),
 ) -> Request:
     """Skip the arguments that only `others` have. Raises ConfigError, with all problems, if Hydra rejects a list."""
     search, root = _read_root(stage, arguments)
     primary = search.files[root]
     words = parse_words(stage, arguments, search, others)
-    if chain or rules.is_layered:
-        words.groups.sort(key=lambda group: group[1])
-        words.layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
+    words.groups.sort(key=lambda group: group[1])
+    words.layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
     typed = {word.get_key_element().lstrip("+~"): position for word, position in words.groups}
     repeated = primary.path.parent if primary.is_frozen else None
     stem = None if root == NO_FILE else primary.path.stem
     name = repeated.name if repeated else stem
     try:
         files = defaults_list(stage, search, root, [word for word, _ in words.groups])
-        layers = layers_of_files(stage, search, files, typed, rules)
+        layers = layers_of_files(stage, search, files, typed)
         if stage in (listed := listed_stages(layers)):  # which the arguments can change, by choosing other files
             owners = (owners_of(word, listed) for word in arguments)
             if not others and any(stages and stage not in stages for stages in owners):
-                return read_request(stage, arguments, chain, rules, listed)
+                return read_request(stage, arguments, chain, listed)
             words.problems = [with_owners_named(problem, arguments, stage, listed) for problem in words.problems]
         shipped = [layer.file for layer in layers if layer.file and layer.file.is_recipe]
         recipe = next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
         layers = [_with_source(stage, layer, recipe, files) for layer in layers] + words.layers
-        if rules.is_layered:  # the presets that name the stage also override the shared arguments
-            layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
+        # The presets that name the stage also override the shared arguments.
+        layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
         hydra = _hydra_values(stage, name, files, words)
         expanded = expand_file(stage, layers, hydra)
     except ConfigError as error:
@@ -165,7 +160,7 @@ def read_request(
     skipped = [] if chain else [skip_warning(stage, key) for key in dict.fromkeys(unused)]
     found = [*words.problems, *search.problems, *misplaced(stage, words.skipped, listed, chain)]
     draft = Draft(origin, found, notes, (*expanded.ignored, *skipped), is_readable=not search.problems)
-    return Request(name, words, search.directories, expanded.layers, hydra, draft, rules)
+    return Request(name, words, search.directories, expanded.layers, hydra, draft)
 
 
 def _file_arguments(root: str, typed: Iterable[str], search: SearchPath, files: DefaultsList) -> list[str]:
@@ -209,43 +204,28 @@ def _check_stage(stage: StageInfo, primary: ConfigFile) -> None:
         values.pop("run_dir", None)
         if values.get("resume") != "never":  # redo, keep and edited were meant for one start
             values["resume"] = "auto"
+    elif "stage" in values:  # a copy of such a file
+        unset = [key for key, removed in REMOVED_OPTIONS.items() if option_in(values, key) == removed.default]
+        primary.values = without_options(values, unset)
 
 
 def _with_source(stage: StageInfo, layer: Layer, recipe: ConfigFile | None, files: DefaultsList) -> Layer:
     """Mark the recipe, and put a run's config in today's schema. A newly chosen group replaces its section."""
     if layer.file and layer.file.is_frozen:
-        stored = with_default_checkpoints(layer.file.path.parent, layer.values)
-        stored = with_reasoning_shown(layer.file.path.parent, upgraded(stage.config, stored))
+        stored = upgrade_config(layer.values | {"stage": stage.stage}, StoredRun.open(layer.file.path.parent).manifest)
         kept = {name: values for name, values in stored.items() if name not in files.own_choices}
         return layer._replace(values=kept, source=Source.REPEATED, spelled={}, position=0)
     return layer._replace(source=Source.SHIPPED) if recipe and layer.file is recipe else layer
 
 
-def merge_with_defaults(stage: StageInfo, request: Request, now: datetime) -> Draft:
-    """Merge a request over the defaults of the release that its `defaults_of` names."""
-    draft = _merge(stage, request, request.layers, now)
-    release = str(draft.origin.merged.raw.get("defaults_of"))
-    if release not in old_defaults.BY_RELEASE:
-        return draft
-    for layer in request.layers:  # a recipe of that release may have named an earlier one
-        release = _old_values(layer, old_defaults.BY_RELEASE[release]).get("defaults_of", release)
-    old = old_defaults.BY_RELEASE[release]
-    draft = _merge(stage, request, _with_old_defaults(stage, request.layers, old), now)
-    merged = draft.origin.merged.with_options({"defaults_of": release})
-    sources = option_in(merged.raw, "reward.sources")
-    if old.reward_source and sources and isinstance(sources, list):
-        sources = [old.reward_source | entry if isinstance(entry, dict) else entry for entry in sources]
-        merged = merged.with_options({"reward.sources": sources})
-    return draft._replace(origin=draft.origin._replace(merged=merged))
-
-
-def _merge(stage: StageInfo, request: Request, layers: Iterable[Layer], now: datetime) -> Draft:
+def merge_request(stage: StageInfo, request: Request, now: datetime) -> Draft:
+    """Merge the layers of a request, and resolve `${...}`."""
     draft = request.draft
-    layers, missing = _with_deletions(stage, layers, request.words)
+    layers, missing = _with_deletions(stage, request.layers, request.words)
     try:
         origin, unresolved = resolve(draft.origin._replace(merged=Merged(stage, layers)), request.hydra, now)
         refers_to_switch = any(re.search(r"\$\{[^}]*enabled", str(layer.values)) for layer in layers)
-        if refers_to_switch and request.rules.by_position and with_lora_on(origin.merged, request.rules)[1]:
+        if refers_to_switch and with_lora_on(origin.merged)[1]:
             layers.append(Layer.of({LORA: True}, Source.ARGUMENT)._replace(is_skipped=True))
             origin, unresolved = resolve(draft.origin._replace(merged=Merged(stage, layers)), request.hydra, now)
     except ConfigError as error:
@@ -277,24 +257,3 @@ def _with_deletions(stage: StageInfo, layers: Iterable[Layer], words: Words) -> 
                 layer = layer._replace(values=Layer.of({key: option_in(defaults.raw, key)}, layer.source).values)
         result.append(layer)
     return result, problems
-
-
-def _with_old_defaults(stage: StageInfo, layers: Sequence[Layer], old: old_defaults.OldDefaults) -> Iterator[Layer]:
-    """Put each old value directly above the default that replaced it, so that whatever overrides one overrides both."""
-    own_names = {stage.stage, old_defaults.EVERY_STAGE}
-    options = {key: value for names, key, value in old.options if own_names & {*names.split()} and key in stage.options}
-    yield Layer(nested(stage.config, options), Source.DEFAULT)
-    for layer in layers:
-        yield layer
-        if values := _old_values(layer, old):
-            is_recipe = layer.file is not None and layer.file.is_recipe  # whose values no automatic rule replaces
-            yield Layer(nested(stage.config, values), Source.SHIPPED if is_recipe else Source.DEFAULT)
-
-
-def _old_values(layer: Layer, old: old_defaults.OldDefaults) -> dict[str, Any]:
-    """Return the earlier values of a shipped file, unless it is included for another stage."""
-    if layer.file is None or not layer.file.is_shipped or layer.values.keys() == {BY_STAGE}:
-        return {}
-    name = f"{layer.file.path.parent.name}/{layer.file.path.stem}"
-    is_applied = layer.preset_name or layer.file.is_recipe
-    return {key: value for names, key, value in old.files if is_applied and name in names.split()}

@@ -10,11 +10,10 @@ import dataclasses
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.compat.old_choices import possibly_chosen
-from rlhf_cli.compat.old_merge import with_old_entries
 from rlhf_cli.config import choices
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.layers import Layer, Source
@@ -25,13 +24,14 @@ from rlhf_cli.options.automatic.composed import read_chosen
 from rlhf_cli.options.automatic.rule import is_automatic
 from rlhf_cli.options.automatic.table import composed_inputs
 from rlhf_cli.options.schema import LaunchConfig, flatten, public
-from rlhf_cli.options.schema.edits import option_in, value_at
-from rlhf_cli.options.schema.effects import neutral_options
+from rlhf_cli.options.schema.edits import contains, option_in, value_at, with_options
+from rlhf_cli.options.schema.effects import CALL_OPTIONS, neutral_options
 from rlhf_cli.options.schema.options import is_unset
-from rlhf_cli.options.schema.upgrade import contains, reset_unread
+from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import RUN_CONFIG
 from rlhf_cli.store.manifest import has_result
+from rlhf_cli.store.run_files import read_choices
 from rlhf_cli.store.versions import other_lengths
 
 # These describe one start of a run (where, on which nodes, what it uploads), and are never taken from an earlier one.
@@ -74,7 +74,7 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
         automatic = [key for key in usable if is_unset(stage.options[key], option_in(merged.values, key))]
         merged = merged.with_options({key: usable[key] for key in automatic if not key.endswith(PLANNED)}, source)
         merged = _with_omitted_entries(merged, run_dir, stored)
-    values = with_old_entries(merged.values, fresh.own_values, run_dir, stored, is_branch)
+    values = _with_stored_entries(merged.values, fresh, run_dir, stored)
     values = reset_unread(stage.config, values, fresh.own_values)
     notes = _kept_settings(run_dir, values, fresh, stored if is_branch else None)
     if is_complete:
@@ -109,14 +109,47 @@ def _with_omitted_entries(merged: Merged, run_dir: Path, stored: dict[str, Any])
     return merged.with_options({key: option_in(stored, key) for key in restored}, Source.STORED)
 
 
+def _with_stored_entries(
+    values: dict[str, Any], fresh: Merged, run_dir: Path, stored: dict[str, Any]
+) -> dict[str, Any]:
+    """In each entry of a list that agrees with the stored one, keep the options that no command has set."""
+    named_before = option_in(read_choices(run_dir), "named") or {}
+    stage = fresh.stage
+    for key, named in choices.named_in_entries(stage, fresh.raw).items():
+        if fresh.source(key) < Source.REPEATED:
+            continue
+        entries = list(option_in(values, key))
+        earlier = chain(named_before.get(key, ()), repeat(()))
+        rows = zip(entries, option_in(stored, key), named, earlier, strict=False)
+        for index, (entry, old, names, old_names) in enumerate(rows):
+            if all(entry.get(name) == old.get(name) for name in (*names, *old_names) if name not in CALL_OPTIONS):
+                entries[index] = old | {name: entry[name] for name in (*names, *old_names) if name in entry}
+        values = with_options(values, {key: entries})
+    return values
+
+
 def _dropped(origin: Origin, run_dir: Path, stored: dict[str, Any], is_complete: bool) -> set[str]:
-    """Return the options that have the command's value even if it leaves them to a default or a rule."""
+    """Return the options that have the command's value even if it leaves them to a default or a rule.
+
+    The rules choose again only if the user has changed what they read, so a changed rule does not reach a run.
+    """
     dropped = {*PER_START, *choices.edited_in_files(origin, run_dir)}
-    if is_complete or dropped & composed_inputs(stored["stage"]):
-        earlier = read_chosen(run_dir)
-        now = origin.chosen.replaced if origin.chosen else {}
-        dropped.update([*now, *earlier.replaced] if earlier else possibly_chosen(stored))
+    changed = dropped | (_changed_by_user(origin, run_dir, stored) if is_complete else set())
+    if changed & composed_inputs(stored["stage"]):
+        for chosen in filter(None, (origin.chosen, read_chosen(run_dir))):
+            dropped.update(chosen.replaced)
     return dropped
+
+
+def _changed_by_user(origin: Origin, run_dir: Path, stored: dict[str, Any]) -> set[str]:
+    """Return the options that a complete command has newly set, has left out, or sets to another value."""
+    fresh = origin.merged
+    now = choices.given_options(fresh)
+    before = option_in(read_choices(run_dir), "given")
+    values = _with_stored_entries(fresh.values, fresh, run_dir, stored)
+    changed = {key for key in now if option_in(values, key) != option_in(stored, key)}
+    changed |= now.symmetric_difference(now if before is None else before)
+    return changed | (choices.newly_chosen(origin, run_dir, stored, True, False) - now)
 
 
 def _kept_settings(run_dir: Path, values: dict[str, Any], fresh: Merged, parent: dict[str, Any] | None) -> list[str]:

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from itertools import product
 from typing import Any, NamedTuple
 
-from rlhf_cli.compat.old_merge import MergeRules
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
@@ -51,16 +50,16 @@ ESSENTIAL = ("lora.", "model.")
 INACTIVE = (("optim.min_warmup_steps", 0), (CLIP_HIGH, None))
 
 
-def with_lora_on(merged: Merged, rules: MergeRules) -> tuple[Merged, list[str]]:
+def with_lora_on(merged: Merged) -> tuple[Merged, list[str]]:
     """Turn LoRA on if the user sets one of its options later than its switch. Returns the layers, and a note."""
     keys = [key for key in merged.stage.options if key.startswith("lora.") and _is_after(merged, key, LORA)]
-    if not keys or option_in(merged.values, LORA) or (merged.position(LORA) and not rules.by_position):
+    if not keys or option_in(merged.values, LORA):
         return merged, []
     note = f"LoRA is on, since {keys[0]} is set; lora=none turns it off"
     return merged.with_options({LORA: True}, min(map(merged.source, keys))), [note]
 
 
-def unread_options(merged: Merged, rules: MergeRules, is_lenient: bool) -> tuple[list[Problem], list[Problem]]:
+def unread_options(merged: Merged, is_lenient: bool) -> tuple[list[Problem], list[Problem]]:
     """Return the errors and the warnings about the user's options whose switch is off. See `Draft.is_lenient`."""
     defaults = Merged(merged.stage, [layer for layer in merged.layers if layer.is_default]).values
     errors: list[Problem] = []
@@ -77,17 +76,16 @@ def unread_options(merged: Merged, rules: MergeRules, is_lenient: bool) -> tuple
         source = merged.source(key)
         is_essential = key.startswith(ESSENTIAL) or (key == CLIP_HIGH and source is Source.FILE)
         is_error = source is Source.ARGUMENT or (is_essential and not (is_lenient or is_default))
-        was_silenced = merged.position(switch.key) and not rules.by_position
         message = f"is only used with {switch.key}{switch.setting}; set that, or remove this option"
         problem = Problem(key, message) if source is Source.ARGUMENT else Unread(key, message)
-        (errors if is_error and not was_silenced else warnings).append(problem)
+        (errors if is_error else warnings).append(problem)
     return errors, warnings
 
 
 def unread_normalize(config: Any, origin: Origin) -> list[Problem]:
     """Reject reward.normalize on the command line of a new run that cannot apply it.
 
-    In a file it only gets a warning: that may be a released recipe, or the config of a stored run.
+    In a file it only gets a warning: that may be a shipped recipe, or the config of a stored run.
     """
     reward = getattr(config, "reward", None)
     if not isinstance(reward, RewardConfig) or isinstance(reward, PpoRewardConfig) or not reward.normalizes_models:

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 from rlhf_cli.common import notices
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.stage_prefix import with_stage
-from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
@@ -131,7 +130,6 @@ def _announce(plan: Plan, weights_needed: bool = True) -> None:
     if plan.starts_ranks:  # the inputs of a finished run may have been cleaned since
         for problem in (*composed.draft.ignored, *request_warnings(composed.config, composed.origin.merged.own_values)):
             notices.notify("ignored_option", str(problem))
-    warn_of_copied_config(composed.values, composed.origin.merged.own_values, composed.origin.repeated)
     if (original := composed.origin.repeated) is not None:
         with suppress(ModelError, ConfigError):  # without a readable record, there is nothing to compare with
             for named, state in StoredRun.open(original).compare_inputs(composed.values):
@@ -142,7 +140,7 @@ def _announce(plan: Plan, weights_needed: bool = True) -> None:
 
 
 def _warn_of_history(origin: Origin) -> None:
-    """A config.yaml has only the last settings of its run. Earlier releases put no history into the file."""
+    """A config.yaml has only the last settings of its run."""
     manifest = StoredRun.open(origin.repeated).manifest if origin.repeated else {}
     if changes := [change.text for change in history_of(manifest)] or origin.history:
         problem = f"this config is from a run that changed during training ({'; '.join(changes)})"

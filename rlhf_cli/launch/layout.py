@@ -60,7 +60,7 @@ def layout(launch: LaunchConfig | None) -> Layout:
         return Layout("local", [1] + [0] * (nodes - 1), node=node)
     address = "" if launch.master_addr == "auto" else launch.master_addr
     port = 0 if launch.master_port == "auto" else launch.master_port
-    if launch.launcher in ("ssh", "deepspeed") or launch.hostfile:
+    if launch.launcher == "ssh" or launch.hostfile:
         ranks = _ranks_by_host(launch)
         return Layout("ssh", list(ranks.values()), hosts=list(ranks), master_addr=address, master_port=port)
     if _uses_slurm(launch):

@@ -24,6 +24,8 @@ MIN_WIDTH = 800  # narrower models get the rates of this hidden size in short ru
 # A rate and the hidden size that it suits, that of SmolLM2-135M (docs/reference/methods.md).
 # In inverse proportion to the width, as for critics and distillation, it becomes 8e-6 at 1B and 4e-6 at 7B.
 RL_RATE = (3e-5, 576)
+# Of PPO and GRPO at REFERENCE_WIDTH, as in DeepSeekMath (arXiv 2402.03300) and Tulu 2.5 (arXiv 2406.09279).
+LARGE_POLICY_RATE = 1e-6
 PPO_LORA_RATE = (5.4e-4, 768)  # measured on distilgpt2 (scripts/benchmarks/README.md)
 # At REFERENCE_WIDTH. Between OpenRLHF's 2e-6 for rejection sampling of Llama 3 8B and LMFlow's 2e-5 for LLaMA-7B.
 RAFT_RATE = 5e-6
@@ -62,19 +64,19 @@ def rates_for(tuning: Tuning, hidden_size: int, lora: bool) -> Rates:
     return Rates(long, max(long, short))
 
 
-def policy_rate(hidden_size: int, lora: bool, large_rate: float) -> float:
-    """Return the rate of PPO and GRPO: above RL_RATE's width, a power law to `large_rate` at REFERENCE_WIDTH."""
+def policy_rate(hidden_size: int, lora: bool) -> float:
+    """Return the rate of PPO and GRPO: above RL_RATE's width, a power law to LARGE_POLICY_RATE."""
     rate, width = RL_RATE
     if hidden_size <= width:
         return rate_for_size(rate, width, hidden_size, lora)
-    return _power_law(rate, width, large_rate, hidden_size) * (LORA_FACTOR if lora else 1)
+    return _power_law(rate, width, LARGE_POLICY_RATE, hidden_size) * (LORA_FACTOR if lora else 1)
 
 
-def ppo_lora_rate(hidden_size: int, large_rate: float) -> float:
+def ppo_lora_rate(hidden_size: int) -> float:
     """Return the rate of a LoRA policy with a critic, which is higher than `policy_rate` only for small models."""
     rate, width = PPO_LORA_RATE
-    raised = _power_law(rate, width, large_rate * LORA_FACTOR, max(hidden_size, width))
-    usual = policy_rate(hidden_size, True, large_rate)
+    raised = _power_law(rate, width, LARGE_POLICY_RATE * LORA_FACTOR, max(hidden_size, width))
+    usual = policy_rate(hidden_size, True)
     return max(raised, usual) if hidden_size < REFERENCE_WIDTH else usual
 
 

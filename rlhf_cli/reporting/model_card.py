@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from rlhf_cli.common.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
+from rlhf_cli.common.files import CARD, CARD_MARK, digest_tree, write_text
 from rlhf_cli.common.notices import Notice, affecting_result, notify, stored_notices
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.heads.pooled_head import POOLED
@@ -33,6 +33,7 @@ from rlhf_cli.store.history import history_of
 from rlhf_cli.store.layout import ADAPTER, CONFIG
 from rlhf_cli.store.locate import find_parent, model_in
 from rlhf_cli.store.manifest import describe_memory_plan, read_manifest, with_derived_values
+from rlhf_cli.store.run_files import read_run_config
 
 # Only numbers and fixed choices, which cannot hold a path or a secret. A stage's own are in its StageInfo.
 SETTINGS = "optim.lr optim.schedule train.global_batch_size train.epochs train.seed data.max_length"
@@ -192,7 +193,7 @@ def _starts_from(manifest: Mapping[str, Any], parent: Mapping[str, Any]) -> bool
 
 def _settings(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
     with suppress(DataError, TypeError, ValueError):
-        settings = dict(flatten(with_derived_values(read_yaml(run_dir / "config.yaml"), manifest)))
+        settings = dict(flatten(with_derived_values(read_run_config(run_dir), manifest)))
         shown = shown_values(from_json(manifest.get("automatic")))
         return settings | {
             key: float(as_typed(value)) if isinstance(value, float) else value for key, value in shown.items()

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.compat.release import release_of_defaults
-from rlhf_cli.compat.shown_reasoning import explain_conflict
 from rlhf_cli.options.automatic.afresh import resolve_afresh
 from rlhf_cli.options.automatic.block import Lines, as_typed, repeated_values, visible
 from rlhf_cli.options.automatic.optimization import BATCH, RATES
@@ -16,10 +14,10 @@ from rlhf_cli.options.automatic.resolver import Record
 from rlhf_cli.options.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZED
 from rlhf_cli.options.automatic.rule import Phase, is_automatic
 from rlhf_cli.options.automatic.table import rules_of
-from rlhf_cli.options.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, to_dict, written
+from rlhf_cli.options.schema import STAGES, StageInfo, flatten, public, to_dict, written
 from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
-from rlhf_cli.options.schema.options import AUTO, collect
+from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.stages.ppo import LAG_CAP
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.runs.variables import map_strings, strings
@@ -118,8 +116,6 @@ def _meanings(
     stored = run.located_config(values)
     before = _compared(with_derived_values(_with_earlier_variables(stored, run, values), run.manifest))
     after = _compared(with_derived_values(values, run.manifest))
-    for options in (before, after):
-        options["defaults_of"] = release_of_defaults(options["defaults_of"], run.manifest)
     if stored["stage"] != values["stage"]:
         return before, after
     record = Record.of(run.manifest)
@@ -162,7 +158,7 @@ def _repeated_penalty(lines: Lines, after: dict[str, Any], commanded: Collection
 def _chosen_differently(stored: dict[str, Any], config: Any, record: Record) -> dict[str, tuple[Any, Any]]:
     """Return the run's value and the command's, for the options that the rules would choose otherwise for the command.
 
-    The run's own config is resolved too, so that a rule that has changed since its release makes no difference. Neither
+    The run's own config is resolved too, so that a rule that has changed since its start makes no difference. Neither
     does the micro-batch to a run with an automatic batch, although a new run's would have at least that size.
     """
     own = resolve_afresh(collect(type(config), stored)[0], record)
@@ -192,9 +188,6 @@ def _describe_change(name: str, was: Any, now: Any, run_dir: Path) -> Iterator[s
         yield f"{name}: the number of entries was {len(was)} in this run, now {len(now)}"
     elif isinstance(was, dict) and isinstance(now, dict):
         for key in was | now:
-            if key == "show_reasoning" and (explanation := explain_conflict(run_dir, was, now)):
-                yield f"{name}.{key}: {explanation}"
-                continue
             yield from _describe_change(f"{name}.{key}", was.get(key, "unset"), now.get(key, "unset"), run_dir)
     elif isinstance(was, EarlierValue):
         yield f"{name}: {was.written} had another value in this run"
@@ -211,8 +204,6 @@ def _compared(values: dict[str, Any]) -> dict[str, Any]:
     flat = dict(flatten(values))
     if isinstance(sources := flat.get("reward.sources"), list):
         flat["reward.sources"] = [source | dict.fromkeys(CALL_OPTIONS) for source in sources]
-    if flat.get("ppo.kl_coef") == AUTO:  # as releases up to 0.6.0 stored it; reward.normalize tells its scale
-        flat["ppo.kl_coef"] = float(PpoMethodConfig.kl_coef)
     if flat.get("ppo.lag"):
         flat["ppo.importance_cap"] = flat.get("ppo.importance_cap") or LAG_CAP
     return flat

@@ -13,10 +13,11 @@ from typing import Any, TextIO
 
 import yaml
 
-from rlhf_cli.common.files import directory_aside, write_text
+from rlhf_cli.common.files import directory_aside, write_json, write_text
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.automatic.optimization import RATES
 from rlhf_cli.options.automatic.rule import is_automatic
 from rlhf_cli.options.schema import STAGES, written
@@ -25,10 +26,12 @@ from rlhf_cli.options.schema.effects import length_options
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.bases import unmark_base
 from rlhf_cli.store.history import note_history
-from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, OUT_OF_MEMORY
+from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, METRICS, ORIGINALS, OUT_OF_MEMORY, RUN_CONFIG
 from rlhf_cli.store.live import PROGRESS
 from rlhf_cli.store.lock import lock
-from rlhf_cli.store.manifest import update_manifest, utc_now
+from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
+from rlhf_cli.store.run_files import read_choices, read_run_config
+from rlhf_cli.store.upgrade import MANIFEST_VERSION, is_current
 from rlhf_cli.store.versions import keep_result, next_aside_path
 
 TRIAL = ".rlhf-trial"
@@ -86,6 +89,7 @@ def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
             for name in (MANIFEST, OUT_OF_MEMORY, PROGRESS):
                 (run.path / name).unlink(missing_ok=True)
         elif run.manifest:
+            _write_upgrade(run.path)
             _reopen(run, values)
         freeze(run.path, values)
         note_history(run.path)
@@ -113,6 +117,26 @@ def _try_saving(run_dir: Path, stage: str) -> None:
         finally:
             for folder in home.glob(f"*{TRIAL}*"):
                 shutil.rmtree(folder, ignore_errors=True)
+
+
+def _write_upgrade(run_dir: Path) -> None:
+    """Store a locked run in today's form, and keep the original files. It may be repeated after a kill."""
+    manifest = read_manifest(run_dir)
+    if is_current(manifest):
+        return
+    originals = run_dir / ORIGINALS / f"manifest_{manifest['schema_version']}"
+    if not originals.is_dir():
+        originals.parent.mkdir(exist_ok=True)
+        with directory_aside(originals) as folder:
+            for name in (RUN_CONFIG, CHOICES, MANIFEST, METRICS, "data.json"):
+                if (run_dir / name).is_file():
+                    shutil.copy2(run_dir / name, folder)
+    config = read_run_config(run_dir)
+    if choices := read_choices(run_dir):
+        write_json(run_dir / CHOICES, choices)
+    write_json(run_dir / MANIFEST, manifest)  # the facts, before the config that they come from is replaced
+    freeze(run_dir, config)
+    write_json(run_dir / MANIFEST, manifest | {"schema_version": MANIFEST_VERSION})
 
 
 def _reopen(run: StoredRun, values: dict[str, Any]) -> None:

@@ -19,7 +19,6 @@ from rlhf_cli.common.notices import Handler, notify, stored_notices
 from rlhf_cli.compat.unkeyed_bases import keep_bases
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.options.schema import STAGES, flatten, public, split_function
-from rlhf_cli.options.schema.upgrade import dated_options
 from rlhf_cli.runs.input_files import (
     IMPORTED,
     RecordedInput,
@@ -33,8 +32,9 @@ from rlhf_cli.store.artifacts import Artifact, find
 from rlhf_cli.store.bases import mark_base
 from rlhf_cli.store.judgements import has_judgements
 from rlhf_cli.store.layout import MANIFEST, has_checkpoint, has_iterations
-from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now
+from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.upgrade import MANIFEST_VERSION, dated_options
 
 SCHEMA_VERSION = MANIFEST_VERSION
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
@@ -96,7 +96,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "records_imports": True,
         "started": started,
         "template_time": old.get("template_time") or _local_time(started),  # see data/render/clock.py
-        "started_by": _started_by(run_dir, config, old, is_resumed),
+        "started_by": _started_by(config, old, is_resumed),
         "finished": None,
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
         "dated_options": dated_options(STAGES[config["stage"]].config),
@@ -135,12 +135,12 @@ def accept_code_edits(
     return edits
 
 
-def _started_by(run_dir: Path, config: dict[str, Any], old: Manifest, is_resumed: bool) -> str | None:
+def _started_by(config: dict[str, Any], old: Manifest, is_resumed: bool) -> str | None:
     """Return the release that started the run, or this release if the run keeps none of its results."""
     # Stages that do not train keep their partial results instead of checkpoints.
     keeps_partial_results = bool(old) and "train" not in config
     if is_resumed or keeps_partial_results:
-        return stored_manifest(run_dir).get("started_by")
+        return old.get("started_by")
     return __version__
 
 

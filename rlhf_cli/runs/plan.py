@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from rlhf_cli.common.files import read_object
-from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.runs.comparison import Command, RunComparison, compare, require_resumable
@@ -35,8 +34,9 @@ from rlhf_cli.store.layout import (
     model_files,
     unnamed_checkpoints,
 )
-from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.run_files import read_choices
+from rlhf_cli.store.upgrade import MANIFEST_VERSION
 from rlhf_cli.store.versions import other_lengths, set_aside_versions
 
 CommandT = TypeVar("CommandT", bound=Command)
@@ -248,8 +248,8 @@ def _restoring(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[Comm
     resumable = [version for version in versions if not version.is_complete and version.has_saved_work]
     for version in [*finished, *resumable]:
         with suppress(RlhfError, OSError):  # it is corrupt, or another node has just moved it
-            # Earlier releases did not record which options were set, so their values could hide an omitted option.
-            command = start.command.over(None if started_before(version.path, "0.5.0") else version.path)
+            # Without a record of the options that were set, its values could hide an omitted one.
+            command = start.command.over(version.path if "given" in (read_choices(version.path) or ()) else None)
             if command.is_valid and (plan := _if_matching(start.run, version, command, upcoming)):
                 return plan
     return None

@@ -8,15 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from rlhf_cli.common.files import read_yaml
-from rlhf_cli.compat.kept_checkpoints import with_default_checkpoints
-from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
-from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.edits import contains
 from rlhf_cli.options.schema.options import REFERENCE, FromEnv, filled
-from rlhf_cli.options.schema.upgrade import contains, upgraded
 from rlhf_cli.runs.input_files import Input, files_of, named_inputs, recorded_inputs
 from rlhf_cli.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
 from rlhf_cli.runs.variables import strings, value_digest
@@ -25,6 +22,7 @@ from rlhf_cli.store.live import LiveState, live_state
 from rlhf_cli.store.manifest import missing_result, read_manifest
 from rlhf_cli.store.needed import Reader
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.run_files import read_run_config
 
 
 @dataclass(frozen=True)
@@ -96,16 +94,15 @@ class StoredRun:
     def config(self) -> dict[str, Any]:
         """Its config.yaml in today's schema, with paths as they were typed. Raises ConfigError if it is corrupt."""
         try:
-            values = read_yaml(self.path / RUN_CONFIG)
+            values = read_run_config(self.path)
         except DataError:
-            values = None
-        if not isinstance(values, dict) or str(values.get("stage")) not in STAGES:
-            raise self._unreadable("is corrupt")
+            raise self._unreadable("is corrupt") from None
+        stored = read_yaml(self.path / RUN_CONFIG)
         for key in self.manifest.get("dated_options", []):
-            if not contains(values, key.split(".")):  # it would get the value for earlier releases
+            # A deleted line would get the value for runs that predate the option.
+            if contains(values, key.split(".")) and not contains(stored, key.split(".")):
                 raise self._unreadable(f"lacks {key}")
-        values = with_default_checkpoints(self.path, values)
-        return with_reasoning_shown(self.path, upgraded(STAGES[values["stage"]].config, filled(values)))
+        return cast(dict[str, Any], filled(values))
 
     def _unreadable(self, problem: str) -> ConfigError:
         advice = "so the run cannot be resumed; restore the file, or use another run_dir"

@@ -12,7 +12,10 @@ MANIFEST = "manifest.json"
 CONFIG = "config.json"  # of a full model
 ADAPTER = "adapter_config.json"
 RUN_CONFIG = "config.yaml"
+METRICS = "metrics.jsonl"
 CHECKPOINTS = "checkpoints"
+LOOP_STATE = "loop_state.json"  # in a checkpoint
+ORIGINALS = ".before_upgrade"  # in a resumed run: the files that an upgrade has replaced
 PARTIAL_PREFIX = ".tmp-"  # before the name of a checkpoint that is being written or deleted
 CHECKSUMS = "checksums.json"  # of a checkpoint's files that DIGESTS does not list
 DIGESTS = "digests.json"  # the last file that is written into a checkpoint
@@ -58,7 +61,7 @@ def is_run(path: Path) -> bool:
 
 def is_checkpoint(place: Path) -> bool:
     """Whether a directory is a checkpoint. Once its model is written, it also has the manifest of a finished run."""
-    return (place / "loop_state.json").is_file()
+    return (place / LOOP_STATE).is_file()
 
 
 def has_iterations(run_dir: Path) -> bool:

@@ -16,8 +16,8 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.store.layout import MANIFEST, model_files
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.status import ENDED, check_change
+from rlhf_cli.store.upgrade import upgrade_manifest
 
-MANIFEST_VERSION = 2
 MANIFEST_TYPES = {
     "base_model": str,
     "base_digest": str,
@@ -35,28 +35,18 @@ MANIFEST_TYPES = {
     "extended_from": dict,
     "input_runs": dict,
 }
-# Entries that are empty if an earlier release did not store them.
-MAPPINGS = ("commits", "lengths", "derived", "extended_from", "input_runs", "metrics")
-LISTS = ("parents", "data", "data_changes", "code_changes", "rate_changes", "alarms")
 _manifest_lock = threading.Lock()  # any thread may store a notice
 RERUN = "; run that stage again in a new run_dir"
 
 
 def read_manifest(run_dir: Path) -> Manifest:
     """Return a run's manifest in today's form, or {} if it has none. Raises ModelError if it is corrupt."""
-    manifest: dict[str, Any] = dict(stored_manifest(run_dir))
-    if not manifest:
-        return {}
-    manifest |= {key: {} for key in MAPPINGS if manifest.get(key) is None}
-    manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
-    if not manifest.get("started_by"):
-        # Releases up to 0.3.0 all stored the version "0.1.0". Of these, only 0.3.0 wrote choices.json.
-        manifest["started_by"] = "0.3.0" if (run_dir / "choices.json").is_file() else "0.2.0"
-    return cast(Manifest, manifest)
+    stored = stored_manifest(run_dir)
+    return cast(Manifest, upgrade_manifest(stored, run_dir) if stored else {})
 
 
 def stored_manifest(run_dir: Path) -> Manifest:
-    """Return a manifest without the upgrade, whose guesses must not be written back."""
+    """Return a manifest without the upgrade, which only a resume may write."""
     path = run_dir / MANIFEST
     if not path.is_file():
         return {}
@@ -82,8 +72,8 @@ def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) 
     result = dict(values)
     for key, number in (manifest.get("derived") or {}).items():
         section, _, name = key.partition(".")
-        unset = {"generation.max_new_tokens": ("measured",), "optim.lr": ("auto", 0)}.get(key, ("auto",))
-        if isinstance(options := result.get(section), Mapping) and options.get(name) in unset:
+        unset = "measured" if key == "generation.max_new_tokens" else "auto"
+        if isinstance(options := result.get(section), Mapping) and options.get(name) == unset:
             result[section] = {**options, name: number}
     return result
 

@@ -24,7 +24,7 @@ class Manifest(TypedDict, total=False):
     rate_changes: list[dict[str, Any]]  # the learning rates that resume=edited has accepted
     command: str | None
     config_digest: str
-    dated_options: list[str]  # see schema/upgrade.py; tells a line that was deleted from an option that is newer
+    dated_options: list[str]  # see upgrade.py; tells a line that was deleted from an option that is newer
     world_size: int
     seed: int | None
     versions: dict[str, str]

@@ -26,7 +26,7 @@ from matplotlib.figure import Figure
 
 from rlhf_cli.common.stats.means import mean_over_seeds
 
-SETTINGS = {"0.5.0": "defaults_of=0.5.0", "pooled": "rm.pooled_head=true"}
+SETTINGS = {"default": "rm.pooled_head=false", "pooled": "rm.pooled_head=true"}
 MEASURES = ("accuracy", "gain in gold, best of {}")
 Results = dict[tuple[str, int], np.ndarray]  # by setting and number of labels: (measures, seeds, G)
 

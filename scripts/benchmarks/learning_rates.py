@@ -29,7 +29,6 @@ from typing import Any
 
 from harness.compare import markdown
 
-from rlhf_cli import api
 from rlhf_cli.options.defaults import RL_RATE, policy_rate
 from rlhf_cli.options.schedule import rate_for_size
 
@@ -107,8 +106,7 @@ def review_task(runs: Path) -> Settings:
 
 
 def rate_settings(method: str, factor: float) -> Settings:
-    large_rate = api.compose(method, []).release_rules.large_policy_rate
-    settings = {"optim.lr": factor * policy_rate(HIDDEN_SIZE, lora=True, large_rate=large_rate)}
+    settings = {"optim.lr": factor * policy_rate(HIDDEN_SIZE, lora=True)}
     if method == "ppo":  # or optim.lr would become the critic's rate too
         settings["ppo.critic_lr"] = rate_for_size(*RL_RATE, HIDDEN_SIZE, lora=True)
     return settings

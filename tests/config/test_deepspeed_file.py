@@ -48,7 +48,6 @@ def compose(content, line="deepspeed=ds.json", stage="sft"):
     [
         ("deepspeed.json=ds.json", ""),
         ("deepspeed=zero3 deepspeed=./ds.json", ""),
-        ("deepspeed=ds.json defaults_of=0.5.0", ""),
         ("stages.sft.deepspeed=ds.json stages.rm.deepspeed=other.json", "stages: {sft: {}, rm: {}}"),
         ("deepspeed=ds.json", "deepspeed: other.json"),
         ("", "deepspeed.json: ds.json"),

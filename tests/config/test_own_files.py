@@ -1,7 +1,6 @@
 """The user's own files describe what runs: switches, presets, precedence, and lines that are deleted later."""
 
 import copy
-import json
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,6 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema import LoraConfig, SftConfig
 from rlhf_cli.options.schema.edits import option_in
-from rlhf_cli.store.manifest import update_manifest
 from tests.support.stored_runs import take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "run_dir=run"]
@@ -36,17 +34,6 @@ def start(composed, state="new"):
     assert composed.is_valid
     take_directory(Path("run"), state, composed.values, composed.origin).close()
     Path("run/checkpoints/step_00000001").mkdir(parents=True, exist_ok=True)
-
-
-def start_with(release, text, words="", stage="sft"):
-    composed = compose(text, f"{words} defaults_of={release}", stage)
-    start(composed._replace(values=composed.values | {"defaults_of": None}))
-    choices = json.loads(Path("run/choices.json").read_text())
-    if release == "0.8.0":
-        del choices["files"]
-    choices["given"].remove("defaults_of")
-    Path("run/choices.json").write_text(json.dumps(choices))
-    update_manifest(Path("run"), started_by=release)
 
 
 def write_experiment(entry):
@@ -113,7 +100,6 @@ def test_the_users_own_preset_keeps_its_place_but_decides_the_switch():
         ("lora.r: 8", "", "True"),
         ("lora: none", "lora.r=8", "True"),
         ("lora.r: 8", "lora=none", "False"),
-        ("lora.r: 8", "defaults_of=0.9.0", "False"),
     ],
 )
 def test_a_reference_sees_the_switch_that_an_option_turns_on(text, words, suffix):
@@ -132,7 +118,6 @@ def test_a_reference_sees_the_switch_that_an_option_turns_on(text, words, suffix
 )
 def test_a_written_null_is_rejected_if_it_would_have_to_clear_a_section(earlier, later, errors):
     text = f"{earlier}\nstages:\n  sft:\n    {later}\n"
-    assert compose(text, "defaults_of=0.9.0").values == compose(earlier, "defaults_of=0.9.0").values
     if errors:
         with pytest.raises(ConfigError, match=r"own\.yaml:4") as raised:
             compose(text)
@@ -147,10 +132,6 @@ def test_a_written_null_is_rejected_if_it_would_have_to_clear_a_section(earlier,
         ("model.trainable.last_layers: 2", "", ["model.trainable.last_layers"], []),
         ("model.trainable.last_layers: 1", "", [], ["model.trainable.last_layers"]),
         ("model.trainable.last_layers: 2", "model.trainable.mode=all", [], []),
-        ("model.trainable.last_layers: 2", "defaults_of=0.8.0", [], ["model.trainable.last_layers"]),
-        ("lora: {r: 8}", "defaults_of=0.8.0", [], ["lora.r"]),
-        ("lora: none\nstages: {sft: {lora.r: 8}}", "defaults_of=0.9.0", [], ["lora.r"]),
-        ("stages: {sft: {lora: none}}", "lora.r=8 defaults_of=0.9.0", [], ["lora.r"]),
         ("logging.wandb: false\nstages: {sft: {logging.wandb_project: mine}}", "", [], ["logging.wandb_project"]),
         ("logging: {wandb_project: mine}", "", [], ["logging.wandb_project"]),
         ("logging: {wandb_project: mine, wandb: false}", "", [], []),
@@ -312,7 +293,7 @@ def test_a_file_without_the_inputs_only_adds_to_a_run():
 
 
 def test_a_branch_trains_the_same_weights_as_its_parent():
-    start_with("0.8.0", "lora.r: 8", LEARNED, "ppo")
+    start(compose("", LEARNED, "ppo"))
     branch = compose("lora.r: 8", "ppo.continue_from=run run_dir=branch", "ppo")
     assert (branch.config.lora.enabled, branch.problems, keys(branch.unread)) == (False, [], ["lora.r"])
 
@@ -324,47 +305,3 @@ def test_a_list_replaces_the_stored_one_and_an_index_edits_it(monkeypatch):
     for word, expected in weights.items():
         sources = api.compose("ppo", ["ppo.continue_from=run", word]).reward.sources
         assert [source.weight for source in sources] == expected
-
-
-@pytest.mark.parametrize("resume", ["auto", "redo"])
-@pytest.mark.parametrize(
-    ("text", "words", "key", "value"),
-    [
-        ("lora: {r: 8}", "", "lora.enabled", False),
-        ("model.trainable.last_layers: 2", "", "model.trainable.mode", "all"),
-        ("defaults: [{optim@stages.sft.optim: llama2}]", "optim=constant", "optim.weight_decay", 0.1),
-        ("", "lora.enabled=true stages.sft.lora=none", "lora.enabled", True),
-        ("", "stages.sft.train.seed=5 train.seed=2", "train.seed", 2),
-    ],
-)
-def test_a_run_of_0_8_0_keeps_the_meaning_of_its_command(text, words, key, value, resume):
-    start_with("0.8.0", text, words)
-    composed = compose(text, f"{words} resume={resume}")
-    assert (option_in(composed.values, key), composed.problems) == (value, [])
-    assert job.plan_for(composed).state == "unfinished"
-
-
-@pytest.mark.parametrize("resume", ["auto", "redo"])
-@pytest.mark.parametrize(
-    ("text", "words", "is_on"),
-    [
-        ("lora: none\nstages: {sft: {lora: {r: 8}}}", "", False),
-        ("stages: {sft: {lora: none}}", "lora.r=8", False),
-        ("lora: none", "+experiment=trial", False),
-        ("lora: r16\nstages: {sft: {lora: null}}", "", True),
-    ],
-)
-def test_a_run_of_0_9_0_keeps_its_weights_and_warns_of_the_later_setting(text, words, is_on, resume):
-    write_experiment("override /lora: r16")
-    start_with("0.9.0", text, words)
-    composed = compose(text, f"{words} resume={resume}")
-    assert (composed.config.lora.enabled, composed.problems) == (is_on, [])
-    assert job.plan_for(composed).state == "unfinished"
-    assert "lora" in str(composed.unread)
-
-
-def test_a_run_of_0_9_0_whose_command_means_the_same_gets_no_warning():
-    text = "lora.r: 8\ndeepspeed.json.started: ${now:%f}"
-    start_with("0.9.0", text)
-    composed = compose(text)
-    assert (composed.config.lora.enabled, composed.unread) == (True, [])

@@ -36,7 +36,6 @@ def protections(config):
         ("grpo", (64, "initial", 0.04)),
         ("ppo method=grpo eval.num_prompts=200", (200, "initial", 0.04)),
         ("raft", (64, None, 0)),
-        ("grpo defaults_of=0.5.0", (0, None, 0)),
         ("grpo reward.sources=[{type:math},{path:org/rm,weight:0}]", (0, None, 0)),
         ("grpo reward.sources=[{type:math},{path:org/rm}]", (64, "initial", 0.04)),
         ("grpo reward.sources=[{type:classifier,path:org/mood,label:happy}]", (64, None, 0.04)),
@@ -81,11 +80,9 @@ def test_the_choice(command, expected):
         ("ppo ppo.kl_coef=0.05", "fixed"),
         ("ppo ppo.ref=org/teacher", "fixed"),
         ("ppo conf=instructgpt_ptx ppo.ptx.data.path=text.jsonl", "fixed"),
-        ("ppo defaults_of=0.9.0", "fixed"),
         ("grpo", "proportional"),
         ("grpo reward.sources=[{type:math}]", "fixed"),
         ("grpo ppo.kl_coef=0.04", "fixed"),
-        ("grpo defaults_of=0.9.0", "fixed"),
         ("ppo method=dapo", "fixed"),
     ],
 )
@@ -128,7 +125,7 @@ def test_a_run_of_an_earlier_release_keeps_its_fixed_coefficient(tmp_path, monke
     for command in words, [*words, "resume=redo"], ["conf=runs/ppo_evaluated/config.yaml"], branch:
         assert api.compose(stage, command).ppo.kl_controller == "fixed", command
     again = compose_stage(stage, [*words, "resume=redo"])
-    assert "proportional" not in shown(again)
+    assert again.origin.chosen.lines.keys().isdisjoint({"kl_controller"})
     assert accepted_plan(Path("runs/ppo_evaluated"), again.values, "redo").state == "finished"
     assert again.fresh().config.ppo.kl_controller == "proportional"
 

@@ -316,12 +316,12 @@ merge-lora | merge.adapter=pickled_lora
     can run code when they are read; if you trust their source, set merge.allow_pickle
 merge-lora | merge.adapter=moved
     merge.base: is required: the adapter's base model /gone no longer exists
-sft | model.init=scratch | lora.enabled=true | model.trainable.mode=lisa | launch.launcher=deepspeed
+sft | model.init=scratch | lora.enabled=true | model.trainable.mode=lisa | launch.launcher=ssh
     model.path: contradicts model.init=scratch; remove one of the two
     model.tokenizer: a model from scratch needs model.tokenizer.train=bpe|word|char or model.tokenizer.path
     model.trainable.mode: lisa and lora.enabled=true exclude each other
     lora.enabled: needs a pretrained model; drop either this option or model.init=scratch
-    launch.hostfile: is required with launch.launcher=deepspeed
+    launch.hostfile: is required with launch.launcher=ssh
 sft | model.path=null | model.init=scratch | model.tokenizer.train=bpe | model.arch.num_layers=2147483648
 | model.arch.hidden_size=100 | model.arch.num_heads=3
     model.arch.num_layers: got 2147483648; allowed: integer >= 1 and <= 1000

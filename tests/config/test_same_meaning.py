@@ -20,8 +20,6 @@ from rlhf_cli.options.schema.options import collect, fixed_choices
 
 CANDIDATES = [True, False, 3, 5, 0.25, 4096, "text", ["text"], [3, 5], [0.25, 0.5], {"name": 3}, {"prompt": "text"}]
 CANDIDATES += [[{"path": "org/other"}], [{"pattern": "x"}]]
-# A program must pass it to compose(), which tests/compat/test_old_defaults.py checks.
-ONLY_COMPOSED = {"defaults_of"}
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +76,7 @@ def differing_forms(stage, key, value):
         "stage's section": outcome(compose_stage, stage.name, [*words, written(of_stage)]),
         "stage's argument": outcome(compose_stage, stage.name, [*words, f"stages.{stage.name}.{argument}"]),
     }
-    if key in stage.options.keys() - ONLY_COMPOSED:
+    if key in stage.options:
         forms["Python"] = outcome(assigned, stage, words, key, value)
     if key in default_choices(stage):
         for entry in (key, f"{key}@stages.{stage.name}.{key}"):

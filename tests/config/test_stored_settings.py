@@ -11,13 +11,12 @@ import yaml
 
 from rlhf_cli import api
 from rlhf_cli.config import recipes
-from rlhf_cli.config.choices import CHOICES
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema.options import opt, section
-from rlhf_cli.options.schema.upgrade import upgraded
-from rlhf_cli.store.manifest import update_manifest
+from rlhf_cli.store.upgrade import with_newer_options
 from tests.support.stored_runs import accepted_plan, take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
@@ -65,7 +64,6 @@ def test_changed_schema_defaults_do_not_reach_a_started_run(tmp_path):
     edit_stored(tmp_path, lambda values: values["ppo"].update(lam=0.123))
     edit_stored(tmp_path, lambda values: values["generation"].update(batch_size=7))
     edit_stored(tmp_path, lambda values: values["reward"]["sources"][0].update(retries=17))
-    update_manifest(tmp_path, started_by="0.8.0")
 
     composed = resume(tmp_path, "ppo", *INPUTS, REWARD)
 
@@ -179,7 +177,7 @@ def test_options_newer_than_a_run_take_their_declared_value():
         entries: list[Entry] = opt([], "")
         limit: int = opt(3, "")
 
-    found = upgraded(Config, {"entries": [{}, {"strict": True}]})
+    found = with_newer_options(Config, {"entries": [{}, {"strict": True}]})
     assert found == {"entry": {"strict": False}, "entries": [{"strict": False}, {"strict": True}], "limit": 3}
 
 

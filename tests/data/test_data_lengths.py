@@ -55,7 +55,6 @@ def test_sequences_may_fill_the_context_up_to_the_cap(tmp_path, stage):
         ("ppo", 1024, ["generation.max_new_tokens=auto"], 512, 512),
         ("ppo", 1024, ["generation.length_sampler=[8,24]"], 1000, 24),
         ("raft", 32768, [], 4096, 2048),
-        ("raft", 32768, ["defaults_of=0.5.0"], 4096, 128),
     ],
 )
 def test_prompt_and_response_share_the_context(tmp_path, stage, context, overrides, prompt, response):

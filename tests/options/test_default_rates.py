@@ -15,9 +15,8 @@ from tests.support.automatic import resolved
     [(288, 6e-5), (576, 3e-5), (1536, (3e-5 * 1e-6) ** 0.5), (4096, 1e-6), (8192, 3e-7)],  # 1536^2 = 576 x 4096
 )
 def test_the_rate_of_a_policy(width, rate):
-    large_rate = api.compose("ppo", []).release_rules.large_policy_rate
-    assert policy_rate(width, False, large_rate) == pytest.approx(rate, rel=0.003)
-    assert policy_rate(width, True, large_rate) == pytest.approx(10 * rate, rel=0.003)
+    assert policy_rate(width, False) == pytest.approx(rate, rel=0.003)
+    assert policy_rate(width, True) == pytest.approx(10 * rate, rel=0.003)
 
 
 @pytest.mark.parametrize(
@@ -29,7 +28,6 @@ def test_the_rate_of_a_policy(width, rate):
         ([], 576, 60_000, 2e-5),
         ([], 4096, 48, 2e-5),
         ([], 576, 48, 1e-4),
-        (["defaults_of=0.5.0"], 4096, 60_000, 2e-5),
     ],
 )
 def test_the_rate_of_a_reward_model(words, width, num_rows, rate):
@@ -51,7 +49,6 @@ def test_the_rate_of_a_critic_follows_its_own_width():
         ("ppo lora=r16", 1774, (5.4e-4 * 1e-5) ** 0.5),  # 1774^2 = 768 x 4096
         ("ppo lora=r16", 4096, 1e-5),
         ("ppo lora=r16", 8192, 3e-6),
-        ("ppo lora=r16 defaults_of=0.9.0", 576, 3e-4),
         ("grpo lora=r16", 576, 3e-4),
     ],
 )

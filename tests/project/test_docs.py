@@ -90,7 +90,6 @@ def test_only_the_upgrade_page_names_earlier_releases() -> None:
     release = re.compile(rf"(?<![\d.])(?:{'|'.join(map(re.escape, earlier))})(?!\.?\d)")
     texts = {str(page.relative_to(DOCS)): page.read_text("utf-8") for page in MANUAL}
     assert release.search(texts.pop("reference/upgrading.md"))
-    texts["options/run.md"] = re.sub(r"(?ms)^## `defaults_of`$.*?(?=^## |\Z)", "", texts["options/run.md"])
     assert [(name, line) for name, text in texts.items() for line in text.splitlines() if release.search(line)] == []
 
 

@@ -18,7 +18,8 @@ from rlhf_cli.stages import ppo, raft
 from rlhf_cli.stages.rm.baselines import fit_baselines
 from rlhf_cli.stages.rm.examiner import knows_held_out_rows
 from rlhf_cli.stages.rm.probes import probe_model
-from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest
+from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.upgrade import MANIFEST_VERSION
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.supervised.row_prompts import held_out_units
 from tests.support.data_tokenizers import byte_bpe

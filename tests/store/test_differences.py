@@ -79,7 +79,6 @@ def test_each_shown_value_is_typed_alone(tmp_path, command, coupled):
         ("sft train.global_batch_size=32 train.micro_batch_size=4", "sft train.micro_batch_size=32", Step.RESUME),
         ("sft data.max_length=8192", "sft", Step.REDO),
         ("rm", "rm train.eval_every=5", Step.REDO),  # which has other candidates for the best step
-        ("dpo", "dpo optim.lr=0", Step.REDO),
         # 0.2 is 0.05 times a standard deviation of 4.
         (PPO, f"{PPO} ppo.kl_coef=0.2 ppo.kl_controller=proportional", Step.RESUME),
         (PPO, f"{PPO} ppo.kl_coef=0.2", Step.REDO),

@@ -5,7 +5,7 @@ import json
 from rlhf_cli.common.files import write_json, write_text
 from rlhf_cli.runs.directory import freeze
 from rlhf_cli.store.lock import lock
-from rlhf_cli.store.manifest import MANIFEST_VERSION
+from rlhf_cli.store.upgrade import MANIFEST_VERSION
 
 
 def write_manifest(run_dir, entries):

@@ -200,7 +200,7 @@ CACHED = [
     (yaml, "safe_dump", remembering(yaml.safe_dump, lambda values: values)),
     (stored_run, "upgraded", remembering(stored_run.upgraded, lambda schema, values: values)),
     (compose, "read_request", remembering(compose.read_request, lambda stage, *arguments: arguments)),
-    (compose, "merge_with_defaults", remembering(compose.merge_with_defaults, lambda _, request, now: id(request))),
+    (compose, "merge_request", remembering(compose.merge_request, lambda _, request, now: id(request))),
 ]
 
 

@@ -7,8 +7,6 @@ model:
 data:
   max_length: 2048
   validation_split_percentage: 1
-optim:
-  lr: 0 # from the model's size
 train:
   epochs: 1
   global_batch_size: 128

@@ -5,8 +5,6 @@
 data:
   max_length: 512
   validation_split_percentage: 5
-optim:
-  lr: 0 # from the model's size
 train:
   epochs: 1
   global_batch_size: 32

@@ -12,7 +12,7 @@ from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.owners import key_of
-from rlhf_cli.config.request import merge_with_defaults, owners_in, read_request
+from rlhf_cli.config.request import merge_request, owners_in, read_request
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch import job
 from rlhf_cli.launch.places import require_common_run_dir
@@ -126,7 +126,7 @@ def _reward_from(stage_name: str, words: list[str], earlier: Sequence[Link]) -> 
     stage = STAGES[stage_name]
     if "reward.run" not in stage.options:
         return None
-    draft = merge_with_defaults(stage, read_request(stage, words), datetime.now())
+    draft = merge_request(stage, read_request(stage, words), datetime.now())
     named = dict(flatten(draft.origin.merged.raw)).get("reward.run")
     return next((other.stage for other in earlier if named and is_within(str(named), [other.run_dir])), None)
 

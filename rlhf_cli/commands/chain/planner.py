@@ -19,7 +19,6 @@ from rlhf_cli.commands.chain.stand_ins import write_stand_in
 from rlhf_cli.common import notices
 from rlhf_cli.common.messages import tell, tell_error
 from rlhf_cli.common.stage_prefix import naming_stages, with_stage
-from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.config.request import owners_in
@@ -111,7 +110,6 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         raise ConfigError(composed.spelling.applied(problems))
     for problem in request_warnings(config, composed.origin.merged.own_values):
         notices.notify("ignored_option", str(problem))
-    warn_of_copied_config(link.plan.values, composed.origin.merged.own_values, composed.origin.repeated)
     stage = STAGES[link.stage]
     if link.awaited and not stage.trains:  # their dry runs may load weights
         tell("its options and files are checked; the rest needs trained weights")

@@ -41,7 +41,7 @@ from rlhf_cli.options.schema import (
 )
 from rlhf_cli.store.artifacts import find, find_adapter
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
-from rlhf_cli.store.manifest import MANIFEST_VERSION
+from rlhf_cli.store.upgrade import MANIFEST_VERSION
 from rlhf_cli.training.run.automatic import start_dry_run
 from rlhf_cli.training.run.data.inputs import load_policy_bundle, load_tokenizer_bundle, prepare_rows
 from rlhf_cli.training.run.model.build import model_config, model_start

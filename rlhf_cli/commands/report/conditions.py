@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt
-from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.reward import source_labels
@@ -107,11 +106,10 @@ def sampling_options(run: RunRecord) -> str:
 def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     """A run's sources by name. is_total: the stored scores include the weight and the clipping."""
     defaults = to_dict(RewardSourceConfig())
-    stored = with_reasoning_shown(run.path, {"reward": {"sources": run.sources}})["reward"]["sources"]
     sources = {}
     for number, (name, label) in enumerate(source_labels(run.sources).items()):
-        kind = type_of(stored[number])
-        source = defaults | {"show_reasoning": kind.reads("show_reasoning")} | stored[number]
+        kind = type_of(run.sources[number])
+        source = defaults | {"show_reasoning": kind.reads("show_reasoning")} | run.sources[number]
         options = {key: value for key, value in source.items() if key not in NOT_SCORING}
         if not kind.is_model:
             del options["max_length"]  # its default has changed

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
 from rlhf_cli.commands.report.images import image_key, row_images
-from rlhf_cli.common.files import read_rows, read_yaml
+from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.notices import CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
@@ -33,6 +33,7 @@ from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.run_files import read_run_config
 
 T = TypeVar("T")
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
@@ -276,7 +277,7 @@ def read_run(path: Path, name: str) -> RunRecord:
 
     manifest = manifest_of(path, problems)
     config_path = path / "config.yaml"
-    read_config = lambda: public(_mapping(read_yaml(config_path)))
+    read_config = lambda: public(read_run_config(path))
     config: Row = attempt(read_config, {}, config_path, problems, "; no settings are shown")
     has_step = lambda row: type(row.get("step")) is int and as_number(row["step"]) is not None
     # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.

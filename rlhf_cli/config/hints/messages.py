@@ -11,6 +11,7 @@ from rlhf_cli.config.hints.lookup import advise, listed, stages_with
 from rlhf_cli.config.recipes import options, recipes, wrong_choice
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.removed import removal_of
 
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
 MAX_STAGES = 6  # a longer list of the stages that have an option helps nobody
@@ -55,6 +56,8 @@ def unknown_option(command: str, key: str, given: Mapping[str, str | None], quot
     """
     if HYDRA_PLUGIN.match(key):
         return NO_PLUGINS
+    if removal := removal_of(canonical(STAGES[command], key) if command in STAGES else key):
+        return removal
     wrong = f"is not an option of `rlhf {command}`"
     got = f" (got {given[key]})" if quote_value else ""
     if advice := advise(command, key, given):

@@ -31,7 +31,7 @@ class Chosen(NamedTuple):
 
 
 def read_chosen(run_dir: Path) -> Chosen | None:
-    """Return None for a run of release 0.6.0 or earlier, and if the record is damaged."""
+    """Return None if the record is missing or damaged."""
     try:
         stored = json.loads((run_dir / CHOICES).read_bytes())["automatic"]
         return Chosen(from_json(stored["lines"]), dict(stored["replaced"]), stored["is_grpo"])

@@ -48,8 +48,7 @@ def _trains_on_given_responses(config: Any) -> bool:
 
 # --- from the config
 
-RELEASE = Fact("the release of the defaults", ("defaults_of",), attrgetter("release_rules"))
-TUNING = Fact("the usual rates of the loss", (*RELEASE.options, "dpo.loss", "model.init"), attrgetter("tuning"))
+TUNING = Fact("the usual rates of the loss", ("dpo.loss", "model.init"), attrgetter("tuning"))
 LENGTH_SAMPLER = Fact("sampled length limits", ("generation.length_sampler",), _sampled_lengths)
 GIVEN_RESPONSES = Fact("whether the data has the responses", ("distill.responses",), _trains_on_given_responses)
 HAS_EPISODES = Fact("whether there is an environment", EPISODES, attrgetter("environment.is_enabled"))

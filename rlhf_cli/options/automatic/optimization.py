@@ -6,11 +6,11 @@ import math
 from dataclasses import replace
 
 from rlhf_cli.options import defaults
-from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, RELEASE, TUNING, WIDTH
+from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, TUNING, WIDTH
 from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schedule import num_steps, rate_for_size, steps_per_epoch
 from rlhf_cli.options.schema import DpoConfig, PpoConfig, PreferenceConfig, RaftConfig, RlConfig, SupervisedConfig
-from rlhf_cli.options.schema.options import Unset, split_function
+from rlhf_cli.options.schema.options import split_function
 
 BATCH = "train.global_batch_size"
 EPOCHS = "train.epochs"
@@ -51,7 +51,7 @@ def choose_epochs(inputs: Inputs) -> ChosenValues | None:
 
 def choose_ppo_steps(inputs: Inputs) -> ChosenValues | None:
     """One epoch of four steps learned more in the same time than four epochs of one step, on two tasks."""
-    if not inputs[RELEASE].trains_one_epoch or inputs[IS_GRPO]:
+    if inputs[IS_GRPO]:
         return None
     are_both_unset = inputs.is_unset(PPO_EPOCHS) and inputs.is_unset(MINI_BATCHES)
     if not are_both_unset or inputs[ROLLOUT_BATCH] % STEPS_PER_ITERATION:
@@ -84,8 +84,8 @@ def choose_dpo_rate(inputs: Inputs) -> ChosenValues:
 
 
 def _follows_data(inputs: Inputs) -> bool:
-    """A new model gets the rate of a long run, and so does `optim.lr=0`."""
-    return isinstance(inputs[RATE], Unset) and inputs[INIT] != "scratch"
+    """A new model gets the rate of a long run."""
+    return inputs[INIT] != "scratch"
 
 
 def _num_samples(inputs: Inputs) -> float:
@@ -106,10 +106,9 @@ def choose_ppo_rates(inputs: Inputs) -> ChosenValues | None:
         return (
             ChosenValues({"ppo.critic_lr": inputs[RATE]}, "the policy's learning rate") if inputs[HAS_CRITIC] else None
         )
-    rules = inputs[RELEASE]
-    values = {RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA], rules.large_policy_rate)}
-    if inputs[HAS_CRITIC] and inputs[LORA] and rules.raises_ppo_lora_rate:
-        values[RATE] = defaults.ppo_lora_rate(inputs[WIDTH], rules.large_policy_rate)
+    values = {RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA])}
+    if inputs[HAS_CRITIC] and inputs[LORA]:
+        values[RATE] = defaults.ppo_lora_rate(inputs[WIDTH])
     if inputs[HAS_CRITIC]:
         values["ppo.critic_lr"] = rate_for_size(*defaults.RL_RATE, inputs[CRITIC].width, inputs[LORA])
     return ChosenValues(values, _for_model(inputs))
@@ -157,7 +156,7 @@ PPO_STEPS = AutomaticRule(
         PPO_EPOCHS: f"1 in PPO, but 4 if you set {MINI_BATCHES} or if {STEPS_CONDITION}",
         MINI_BATCHES: f"{STEPS_PER_ITERATION} in PPO, but 1 if you set {PPO_EPOCHS} or if {STEPS_CONDITION}",
     },
-    reads=(RELEASE, IS_GRPO, ROLLOUT_BATCH),
+    reads=(IS_GRPO, ROLLOUT_BATCH),
     choose=choose_ppo_steps,
     stored_in=None,
 )
@@ -203,7 +202,7 @@ PPO_RATES = AutomaticRule(
         " least 5.4e-4 up to 768, falling to the same rate at 4096",
         "ppo.critic_lr": f"optim.lr if you set that, otherwise 0.017 / hidden size, and {WITH_LORA}",
     },
-    reads=(RATE, WIDTH, LORA, RELEASE, HAS_CRITIC, CRITIC),
+    reads=(RATE, WIDTH, LORA, HAS_CRITIC, CRITIC),
     choose=choose_ppo_rates,
 )
 RAFT_RATE = AutomaticRule(

@@ -10,7 +10,6 @@ from rlhf_cli.options.automatic.facts import (
     LACKS_MOMENTS,
     MAY_ADD_REWARD,
     PARENT,
-    RELEASE,
     REWARD_STD,
     SOURCE_WEIGHTS,
 )
@@ -54,8 +53,6 @@ def is_grpo_preset(values: dict[str, Any], is_shipped: bool) -> bool:
 
 
 def _learned_types(inputs: Inputs) -> set[str]:
-    if not inputs[RELEASE].protects_learned_reward:
-        return set()
     return {source.type for source in inputs[SOURCES] if source.is_model and source.weight}
 
 
@@ -133,7 +130,7 @@ def choose_grpo_penalty(inputs: Inputs) -> ChosenValues | None:
         return ChosenValues({KL_COEF: 0.0}, "GRPO has no KL penalty by default")
     if needs_scale and not scale:
         return ChosenValues({KL_COEF: 0.0}, "the advantages have no known scale")
-    keeps_penalty = inputs.is_unset(CONTROLLER) or (inputs[RELEASE].raises_kl_coef and inputs[CONTROLLER] != "adaptive")
+    keeps_penalty = inputs[CONTROLLER] != "adaptive"
     if not (has_inherited or (keeps_penalty and all(map(inputs.is_unset, (KL_IN, ESTIMATOR, "ppo.kl_samples"))))):
         return ChosenValues({KL_COEF: 0.0} | scale, "you set another option of the KL penalty")
     values = GRPO_PENALTY | _automatic_controller(inputs) | scale
@@ -147,7 +144,7 @@ def _has_penalty(inputs: Inputs) -> bool:
 
 def choose_controller(inputs: Inputs) -> ChosenValues | None:
     """With another reference, the KL does not start at 0, so it says nothing of over-optimization."""
-    if not (inputs[RELEASE].raises_kl_coef and _learned_types(inputs) and _has_penalty(inputs)) or inputs["ppo.ref"]:
+    if not (_learned_types(inputs) and _has_penalty(inputs)) or inputs["ppo.ref"]:
         return None
     if inherited := _parents_values(inputs, KL_CONTROLLER):
         return ChosenValues(inherited, "as in the parent")
@@ -210,7 +207,7 @@ HELD_OUT_PROMPTS = AutomaticRule(
     RewardMaximizingConfig,
     Phase.CONFIG,
     {HELD_OUT: "eval.num_prompts with a reward model or classifier, unless you hold out prompts otherwise"},
-    reads=(SOURCES, RELEASE, PARENT, PERCENTAGE, "data.eval_path", "data.eval_split", "eval.num_prompts"),
+    reads=(SOURCES, PARENT, PERCENTAGE, "data.eval_path", "data.eval_split", "eval.num_prompts"),
     choose=choose_held_out,
     stored_in=None,
 )
@@ -222,7 +219,7 @@ NORMALIZATION = AutomaticRule(
         NORMALIZE: "true with a reward model, unless you set an option on the reward's raw scale, such as ppo.kl_coef",
         MOMENTS: "initial, together with the automatic reward.normalize=true",
     },
-    reads=(SOURCES, RELEASE, PARENT, *SCALE_DEPENDENT),
+    reads=(SOURCES, PARENT, *SCALE_DEPENDENT),
     choose=choose_normalization,
     stored_in=None,
 )
@@ -237,7 +234,6 @@ GRPO_KL = AutomaticRule(
     },
     reads=(
         SOURCES,
-        RELEASE,
         PARENT,
         IS_GRPO,
         KL_COEF,

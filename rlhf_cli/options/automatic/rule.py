@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 from rlhf_cli.options.schema.options import AUTO, MEASURED, Unset
 
 # Released spellings of `auto`.
-SYNONYMS = {"optim.lr": 0, "ppo.critic_lr": None}
+SYNONYMS = {"ppo.critic_lr": None}
 
 
 class Phase(Enum):

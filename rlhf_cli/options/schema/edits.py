@@ -64,6 +64,10 @@ def value_at(values: Any, keys: Sequence[Any]) -> Any:
     return values
 
 
+def contains(values: Any, keys: Sequence[Any]) -> bool:
+    return value_at(values, keys) is not ABSENT
+
+
 def with_values(config: ConfigT, options: Mapping[str, Any]) -> ConfigT:
     """Return a typed config with these values, by full key."""
     result: Any = config

@@ -105,9 +105,6 @@ class VllmConfig(Options):
         {}, "further arguments of vllm.LLM, e.g. {kv_cache_dtype: fp8}", affects_result=_keeps_responses
     )
 
-    # The default of `memory` in earlier releases, which stored it in every run's config.
-    FORMER_MEMORY = 0.9
-
     def check(self) -> Iterator[Problem]:
         for name in self.arguments:
             if name in OWNED_BY_OPTION:
@@ -149,8 +146,6 @@ class RolloutVllmConfig(VllmConfig):
         before=False,
     )
 
-    FORMER_MEMORY = 0.4
-
 
 @dataclass
 class WritingConfig(SamplingConfig):
@@ -169,9 +164,7 @@ class WritingConfig(SamplingConfig):
     def check(self) -> Iterator[Problem]:
         yield from super().check()
         if self.engine == "own":
-            former_defaults = [("memory", self.vllm.FORMER_MEMORY), ("offload_trainer", False)]
-            names = [name for name, value in vars(self.vllm).items() if (name, value) not in former_defaults]
-            yield from unread(self.vllm, tuple(names), "generation.engine=vllm", "vllm.")
+            yield from unread(self.vllm, (), "generation.engine=vllm", "vllm.")
 
 
 @dataclass

@@ -21,6 +21,7 @@ from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.errors import ConfigError, Problem, masked
+from rlhf_cli.options.schema.removed import removal_of
 
 # How a limit is written, and what it demands.
 LIMITS = {"ge": (">=", operator.ge), "gt": (">", operator.gt), "le": ("<=", operator.le), "lt": ("<", operator.lt)}
@@ -354,7 +355,8 @@ def _build(cls: Any, values: Any, prefix: str, problems: list[Problem], root: ty
             try:
                 fitting[name] = _convert(value, hint, limits)
             except (ValueError, OverflowError):
-                problems.append(Problem(key, f"got {value!r}; allowed: {describe_type(hint, limits)}"))
+                allowed = f"got {value!r}; allowed: {describe_type(hint, limits)}"
+                problems.append(Problem(key, removal_of(key, value) or allowed))
     return cls(**fitting)
 
 

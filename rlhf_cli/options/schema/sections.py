@@ -229,10 +229,9 @@ class DeepspeedConfig(Options):
 @dataclass
 class LaunchConfig(Options):
     num_processes: int | Literal["auto"] = opt("auto", "ranks per node; auto = every visible GPU, or 1 on CPU", ge=1)
-    launcher: Literal["auto", "local", "ssh", "slurm", "elastic", "deepspeed"] = opt(
+    launcher: Literal["auto", "local", "ssh", "slurm"] = opt(
         "auto",
-        "where ranks run. local: this node; ssh: the nodes in hostfile; slurm: the nodes of the allocation; elastic and"
-        " deepspeed are aliases of local and ssh",
+        "where ranks run. local: this node; ssh: the nodes in hostfile; slurm: the nodes of the allocation",
     )
     hostfile: str | None = opt(None, "file with one line per node, `NAME slots=RANKS`; ranks are started over ssh")
     nodes: int | Literal["auto"] = opt(
@@ -257,9 +256,9 @@ class LaunchConfig(Options):
     timeout: float = opt(1800.0, "timeout of collective operations, in seconds", gt=0)
 
     def check(self) -> Iterator[Problem]:
-        if self.launcher in ("ssh", "deepspeed") and not self.hostfile:
-            yield Problem("hostfile", f"is required with launch.launcher={self.launcher}")
-        if self.hostfile and self.launcher in ("local", "elastic", "slurm"):
+        if self.launcher == "ssh" and not self.hostfile:
+            yield Problem("hostfile", "is required with launch.launcher=ssh")
+        if self.hostfile and self.launcher in ("local", "slurm"):
             yield Problem("hostfile", f"is not used by launch.launcher={self.launcher}; drop it or use ssh")
         if self.nodes != "auto" and (self.hostfile or self.launcher == "slurm"):
             other = "launch.hostfile" if self.hostfile else "launch.launcher=slurm"

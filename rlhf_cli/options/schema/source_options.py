@@ -1,7 +1,7 @@
 """Which options a reward source reads.
 
-Any other option is rejected if it has another value than its default. If it is only named, with its default, releases
-have accepted it, so it gets a warning: `sandbox: bwrap` on a function must not pass for a sandbox.
+Any other option is rejected if it has another value than its default. If it is only named, with its default, it gets
+a warning: `sandbox: bwrap` on a function must not pass for a sandbox.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,8 +12,6 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.options import Unread, unread
 from rlhf_cli.options.schema.source_types import readers_of
 
-# Stored configs hold these defaults for sources of every type; that of max_length is from releases up to 0.5.0.
-STORED_DEFAULTS = {"max_length": 2048, "show_reasoning": False}
 # Only a copy of a stored config, which lists every option, names all of these in one source.
 IN_STORED_CONFIGS = {"label", "function", "rouge", "url"}
 
@@ -21,9 +19,10 @@ IN_STORED_CONFIGS = {"label", "function", "rouge", "url"}
 def rejected_options(source: Any) -> Iterator[Problem]:
     """Yield the options that a RewardSourceConfig does not read, and that differ from their defaults."""
     default = type(source)()
+    of_type = source.type_defaults({"type": source.type})
     for option, reason in _of_other_types(source).items():
         unset = getattr(default, option)
-        if getattr(source, option) not in (unset, STORED_DEFAULTS.get(option, unset)):
+        if getattr(source, option) not in (unset, of_type.get(option, unset)):
             yield Unread(option, reason)
     for option, setting in _switched_off(source).items():
         yield from unread(source, (option,), setting)

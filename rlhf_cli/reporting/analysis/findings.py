@@ -19,7 +19,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.common.files import read_yaml, write_json
+from rlhf_cli.common.files import write_json
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema.reward import RewardSourceConfig, source_names
 from rlhf_cli.reporting.analysis import sampling
@@ -29,6 +29,7 @@ from rlhf_cli.reporting.analysis.favored import Comparison, Corpus, Favored
 from rlhf_cli.reporting.analysis.regression import Effect, numbered
 from rlhf_cli.reporting.analysis.stored import StoredResponse, evaluation_files, training_files
 from rlhf_cli.reporting.analysis.traits import LENGTH, Kind, Trait, Unit
+from rlhf_cli.store.run_files import read_run_config
 
 FINDINGS = "findings.json"
 VERSION = 2
@@ -137,10 +138,9 @@ def read_findings(run_dir: Path) -> list[Analysis]:
 def _stored_config(run_dir: Path) -> Mapping[str, Any]:
     """The run's config.yaml; empty if it is missing or corrupt."""
     try:
-        config = read_yaml(run_dir / "config.yaml")
+        return read_run_config(run_dir)
     except DataError:
         return {}
-    return config if isinstance(config, dict) else {}
 
 
 def _sources(config: Mapping[str, Any]) -> dict[str, RewardSourceConfig]:

@@ -17,7 +17,6 @@ import torch
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.wrapping import print_wrapped
-from rlhf_cli.compat.offloading import offload_penalty
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.ranks import TRAINING, TRIAL, Ranks, gather_objects
 from rlhf_cli.errors import RunFailed
@@ -39,7 +38,7 @@ from rlhf_cli.training.plan.overrides import (
     as_arguments,
     with_overrides,
 )
-from rlhf_cli.training.plan.search import LIGHT_OFFLOAD_PENALTY, Hardware, Plan, Search, Workload
+from rlhf_cli.training.plan.search import Hardware, Plan, Search, Workload
 from rlhf_cli.training.plan.slow_paths import report_offloading
 from rlhf_cli.training.run import out_of_memory
 from rlhf_cli.training.run.automatic import show_block
@@ -136,8 +135,7 @@ def choose(
     """
     on_cpu = hardware.gpu_bytes is None
     unset = overrides.unset_options(requested, on_cpu)
-    penalty = offload_penalty(requested, run_dir, LIGHT_OFFLOAD_PENALTY)
-    search = Search(workload, config, unset, hardware, light_offload_penalty=penalty)
+    search = Search(workload, config, unset, hardware)
     engine = {}
     if isinstance(requested, RlConfig) and requested.generation.engine == AUTO and not (on_cpu or search.can_fit()):
         builtin = replace(search, config=with_overrides(config, {ENGINE: "own"}))

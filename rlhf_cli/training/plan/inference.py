@@ -17,7 +17,6 @@ from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options import schema
-from rlhf_cli.options.schema.release_rules import ReleaseRules
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm
@@ -132,7 +131,7 @@ class PolicyPlan:
 
     def vllm(self, gpu_bytes: int) -> VllmNeeds:
         """Return vLLM's needs on GPUs of this size, with the fastest tensor parallelism if that is unset."""
-        return self._work.fastest(self._splits, gpu_bytes - CUDA_CONTEXT, gpu_bytes, ReleaseRules().min_split_gain)
+        return self._work.fastest(self._splits, gpu_bytes - CUDA_CONTEXT, gpu_bytes)
 
     def check_fit(self, gpu_bytes: int) -> None:
         """Raise ConfigError if the policy cannot generate on GPUs of this size."""

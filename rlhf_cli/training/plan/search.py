@@ -157,7 +157,6 @@ class Search:
     max_sizes: Mapping[str, int] = field(default_factory=dict)
     vllm_limit: Overrides = field(default_factory=dict)
     recomputes_by_pass: bool = True
-    light_offload_penalty: float = LIGHT_OFFLOAD_PENALTY
 
     def fastest(self) -> Plan:
         """Return the fastest plan within the limits, or else among those that exceed them least."""
@@ -247,7 +246,7 @@ class Search:
             return seconds
         updates_on_cpu = plan.options.get(DEEPSPEED, "").endswith("offload") and not self.config.lora.enabled
         is_light = not updates_on_cpu and plan.needs.host <= LIGHT_HOST_FRACTION * self.hardware.host_bytes
-        return seconds * (self.light_offload_penalty if is_light else OFFLOAD_PENALTY)
+        return seconds * (LIGHT_OFFLOAD_PENALTY if is_light else OFFLOAD_PENALTY)
 
     def _smallest_plans(self) -> Iterator[Plan]:
         """Yield each valid layout with the smallest batches and the most recomputation."""

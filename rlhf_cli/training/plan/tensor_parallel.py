@@ -18,7 +18,9 @@ from rlhf_cli.options.schema import LaunchConfig, WritingConfig
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS, VllmNeeds
 from rlhf_cli.training.plan import cost
 
-TOLERANCE = 1.02  # the least ratio of two estimates that counts as a difference
+# How many times as fast vLLM must generate to be split over more GPUs than it needs. The estimate assumes NVLink, and
+# has not been measured.
+MIN_SPLIT_GAIN = 1.25
 
 
 class VllmWork(NamedTuple):
@@ -51,17 +53,17 @@ class VllmWork(NamedTuple):
         step = cost.vllm_step_seconds(self.size, num_gpus, rows, cache_bytes)
         return num_steps * step + cost.vllm_seconds(self.size, 0, num_gpus)
 
-    def fastest(self, splits: Sequence[VllmNeeds], free: int, total: int, min_gain: float) -> VllmNeeds:
+    def fastest(self, splits: Sequence[VllmNeeds], free: int, total: int) -> VllmNeeds:
         """Return the first of these ascending splits that is about as fast as any; the last if none fits.
 
-        It is the smallest one that fits, or at least `min_gain` times as fast as that.
+        It is the smallest one that fits, or at least MIN_SPLIT_GAIN times as fast as that.
         """
         times = {needs: self.seconds(needs, free, total) for needs in splits if needs.problem(free, total) is None}
         if not times:
             return splits[-1]
         smallest, *larger = times
-        candidates = [smallest, *(needs for needs in larger if min_gain * times[needs] <= times[smallest])]
-        limit = max(TOLERANCE, min_gain) * min(times.values())
+        candidates = [smallest, *(needs for needs in larger if MIN_SPLIT_GAIN * times[needs] <= times[smallest])]
+        limit = MIN_SPLIT_GAIN * min(times.values())
         return next(needs for needs in candidates if times[needs] <= limit)
 
 

@@ -120,8 +120,6 @@ class ForwardPasses:
 def num_kl_samples(config: RewardMaximizingConfig, num_responses: int) -> int:
     """How many of an iteration's responses the reference scores where KL is only monitored."""
     wanted = config.algorithm.kl_samples
-    if wanted == "legacy":
-        return config.legacy_kl_samples
     if wanted is None:
         # Filters and discarding rules can make the estimate negative, and the alarm for that needs more responses.
         is_filtered = config.generation.filters or config.reward.discarding

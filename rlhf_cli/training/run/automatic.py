@@ -7,11 +7,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from rlhf_cli.common.stage_prefix import with_stage
-from rlhf_cli.compat.old_rates import stored_rates
-from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import context_length
@@ -43,7 +41,6 @@ def read_history(config: Any, chosen: Chosen | None, resumed: Path | None) -> di
     if resumed is not None:
         with suppress(ModelError):  # the run replaces a corrupt manifest
             record = Record.of(read_manifest(resumed))
-        record.values["derived"] |= stored_rates(resumed)
     if not schema.STAGES[config.stage].trains:  # it may be given other models
         record.values["lengths"] = {}
     return {"composed": chosen.lines if chosen else {}, "resumed": record, "parent": read_parent(config)}
@@ -74,8 +71,6 @@ def start_dry_run(config: ConfigT) -> tuple[ConfigT, Resolver]:
     resolver = Resolver(config, **read_history(config, command.chosen, resumed))
     check_given_length(config)
     config = with_all_rewards(config)
-    if resumed and isinstance(config, schema.RlConfig):
-        config = cast(ConfigT, with_its_release(config, StoredRun.open(resumed).manifest))
     return apply_phase(resolver, Phase.START, config, start_facts(config)), resolver
 
 

@@ -18,7 +18,6 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.user_code.pinned import pin
 from rlhf_cli.compat.old_alarms import without_old_limits
-from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.data.render.clock import set_template_time
 from rlhf_cli.distributed.checkpoint import seed_everything
 from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
@@ -293,7 +292,7 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     set_template_time(datetime.fromisoformat(template_time))
     prepared = with_all_rewards(with_commits(config, run_dir, ranks))
     if isinstance(config, RlConfig):
-        prepared = with_its_release(without_old_limits(prepared, run_dir), from_main(lambda: read_manifest(run_dir)))
+        prepared = without_old_limits(prepared, run_dir)
     from_main(lambda: check_given_length(prepared))
     run = Run(prepared, run_dir, ranks, process.watch, display, requested=config)
     run.automatic = Resolver(config, **from_main(lambda: read_history(config, read_chosen(run_dir), run_dir)))

@@ -35,8 +35,6 @@ def store(run_dir, arguments):
         ("ppo.ppo_epochs=2", (2, 1)),
         ("ppo.num_mini_batches=1", (4, 1)),
         ("ppo.rollout_batch_size=6", (4, 1)),
-        ("defaults_of=0.6.0", (4, 1)),
-        ("defaults_of=0.5.0", (4, 1)),
         ("conf=imdb_sentiment", (4, 1)),
         ("method=grpo ppo.ppo_epochs=2", (2, 4)),
     ],

@@ -258,7 +258,6 @@ def test_the_held_out_kl_is_measured_at_the_temperature_of_the_evaluation(ppo, r
 
 def test_the_kl_limit_applies_at_the_temperature_of_training(ppo, tmp_path):
     options = [*SMALL, "ppo.num_iterations=2", "optim.lr=0.01", f"reward.sources=[{{path: {ppo.reward}}}]"]
-    options.append("defaults_of=0.6.0")  # no generation ahead, so that both runs round alike
     warm = ppo.run(tmp_path / "warm", *options)
     ppo.run(tmp_path / "cold", *options, "eval.temperature=0.001")
     last = read_metrics(tmp_path / "cold")[-1]

@@ -157,7 +157,7 @@ def test_two_ranks_end_where_one_does_whatever_happens_to_them(ppo: Runs, tmp_pa
         "ppo.num_iterations=2", "ppo.rollout_batch_size=8", "ppo.num_mini_batches=1", "ppo.ema=0.9",
         "ppo.ptx.coef=1.0", "ppo.ptx.batch_size=4", f"ppo.ptx.data.path={text}", f"ppo.ptx.data.cache_dir={tmp_path}",
         f"eval.tax_path={text}", "eval.tax_rows=4", "lora.enabled=true", "lora.r=4", "lora.target_modules=[q_proj]",
-        "optim.lr=0", "optim.schedule=constant", "optim.warmup_ratio=0",
+        "optim.lr=auto", "optim.schedule=constant", "optim.warmup_ratio=0",
     ]  # fmt: skip
     metrics = ppo.run(one, *words)
     zero = "deepspeed.json.zero_optimization"
@@ -194,7 +194,7 @@ def test_cut_in_every_phase_it_ends_with_the_same_weights(ppo: Runs, tmp_path: P
     words = [
         "ppo.num_iterations=6", "train.eval_every=2", "train.save_every=2", "ppo.ema=0.9",
         "ppo.kl_controller=adaptive", "ppo.kl_target=0.5", "reward.normalize=true", "reward.moments=running",
-        "optim.lr=0", "optim.schedule=constant",
+        "optim.lr=auto", "optim.schedule=constant",
     ]  # fmt: skip
     ppo.run(whole, *words)
     average = weights(whole)

@@ -110,7 +110,8 @@ def learnt(raft: Runs, tmp_path_factory: pytest.TempPathFactory) -> Path:
         "raft.num_iterations=5", "raft.batch_size=16", "raft.epochs=4", "optim.lr=0.01", "generation.batch_size=64",
         "train.global_batch_size=8", "train.micro_batch_size=8", "raft.keep_models=true", "raft.result=last",
         "raft.alarms.length_drift=1e-6", "raft.alarms.window=1", "logging.log_samples_every=1", "train.save_every=2",
-        "generation.length_sampler=[4,10]", "logging.progress=lines", "defaults_of=0.5.0", plots=True,
+        "generation.length_sampler=[4,10]", "logging.progress=lines", "raft.missing_eos=none", "raft.min_reward=null",
+        plots=True,
     )  # fmt: skip
     assert read_manifest(run_dir)["metrics"] == metrics
     return run_dir

@@ -24,8 +24,8 @@ from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.options.schema import SftConfig, to_dict
-from rlhf_cli.options.schema.upgrade import upgraded
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
+from rlhf_cli.store.upgrade import with_newer_options
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.choice import check, choose
 from rlhf_cli.training.plan.overrides import memory_options, with_micro_batch, with_overrides
@@ -299,7 +299,7 @@ def test_explicit_values_are_kept(planned):
 def test_older_runs_keep_their_micro_batches():
     stored = to_dict(SftConfig())
     del stored["train"]["micro_batch_tokens"]
-    assert upgraded(SftConfig, stored)["train"]["micro_batch_tokens"] is None
+    assert with_newer_options(SftConfig, stored)["train"]["micro_batch_tokens"] is None
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma4", "qwen3_moe", "lfm2"])
@@ -337,10 +337,3 @@ def test_runs_train_alike_with_any_budget(tmp_path, run_on_ranks, stage, words):
     usual = runs.run("usual", stage, *words)
     for name in ("loss", "grad_norm", "eval_loss"):
         assert logged(tmp_path / "budget", name) == pytest.approx(logged(usual, name), rel=1e-4, abs=1e-6)
-
-
-def test_the_defaults_of_0_7_0_offload_only_for_twice_the_speed(plan_8b):
-    penalties = [
-        plan_8b(f"raft defaults_of={release}", 80).search.light_offload_penalty for release in ("null", "0.7.0")
-    ]
-    assert penalties == [1.08, 2]

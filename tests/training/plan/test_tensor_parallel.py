@@ -11,8 +11,6 @@ import pytest
 import torch
 from transformers import LlamaConfig, Qwen3_5TextConfig, Qwen3Config, Qwen3MoeConfig
 
-from rlhf_cli import __version__
-from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError, ModelError
@@ -126,24 +124,22 @@ def test_communication_makes_a_split_slower_for_a_small_model():
 
 
 @pytest.mark.parametrize(
-    ("seconds", "size", "former_size"),
+    ("seconds", "size"),
     [
-        ([124, 110, 100], 1, 4),
-        ([126, 100, 90], 2, 4),
-        ([130, 120, 100], 4, 4),
-        ([None, 110, 100], 2, 4),
-        ([103, 101.5, 100], 1, 2),
-        ([None, None, None], 4, 4),
+        ([124, 110, 100], 1),
+        ([126, 100, 90], 2),
+        ([130, 120, 100], 4),
+        ([None, 110, 100], 2),
+        ([103, 101.5, 100], 1),
+        ([None, None, None], 4),
     ],
 )
-def test_a_split_needs_a_gain_of_a_quarter_or_a_model_that_does_not_fit(seconds, size, former_size):
+def test_a_split_needs_a_gain_of_a_quarter_or_a_model_that_does_not_fit(seconds, size):
     splits = [mock.Mock(size=2**index, seconds=time) for index, time in enumerate(seconds)]
     for needs in splits:
         needs.problem.return_value = None if needs.seconds else "too large"
     work = mock.Mock(seconds=lambda needs, *_: needs.seconds)
-    for release, expected in ((None, size), ("0.8.0", former_size)):
-        min_gain = schema.PpoConfig(defaults_of=release).release_rules.min_split_gain
-        assert tensor_parallel.VllmWork.fastest(work, splits, 0, 0, min_gain).size == expected
+    assert tensor_parallel.VllmWork.fastest(work, splits, 0, 0).size == size
 
 
 def test_an_engine_stays_on_its_node_and_a_set_value_stays(tmp_path):
@@ -175,12 +171,11 @@ def test_a_small_gain_with_full_length_responses_does_not_move_the_update_to_the
     assert 1.08 < plan.needs.seconds / search.workload.needs(by_hand, NODE.gpu_bytes).seconds < 2
 
 
-def test_a_small_gain_offloads_only_in_a_new_run_with_ample_cpu_memory(tmp_path):
-    words = [*QUICK, "train.micro_batch_size=2", "generation.max_new_tokens=16384", "defaults_of=0.8.0"]
+def test_a_small_gain_offloads_only_with_ample_cpu_memory(tmp_path):
+    words = [*QUICK, "train.micro_batch_size=2", "generation.max_new_tokens=16384"]
     search = open_search(tmp_path, MODELS["gpt-oss-20b"], "grpo", *words)
     small = NODE._replace(host_bytes=48 * GIB)  # the plan that offloads takes 34
-    for release, node, is_offloaded in ((__version__, NODE, True), (__version__, small, False), ("0.7.0", NODE, False)):
-        write_json(tmp_path / "manifest.json", {"started_by": release, "stage": "ppo"})
+    for node, is_offloaded in ((NODE, True), (small, False)):
         choice = choose(search.workload, search.config, search.config, node, tmp_path)
         assert ("offload" in choice.arguments) == is_offloaded
 

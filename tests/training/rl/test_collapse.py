@@ -25,7 +25,6 @@ COLLAPSES = [
     ("length_drop", 0.67, {"length": 15.0}),
 ]
 FUNCTION = {"type": "function", "path": "r.py", "function": "f", "name": "rm"}
-OLD = {"defaults_of": "0.5.0"}
 
 
 def after(gains, texts=None, kls=None, noise=NOISE, **options):
@@ -49,21 +48,9 @@ def test_a_policy_beyond_the_users_own_limit_is_ineligible(stage, source, option
     assert after([0, 0.9], {1: collapse}, stage=stage, sources=[source])[0].iteration == 1, "it is not set"
 
 
-@pytest.mark.parametrize(("stage", "result"), [("ppo", 1), ("raft", 0)])
-def test_such_a_limit_only_warns_in_ppo_with_the_defaults_of_0_5(stage, result):
-    outcome, state = after([0, 0.5], {1: {"ended": 0.1}}, stage=stage, more=OLD, alarms={"ended_drop": 0.5})
-    assert (outcome.iteration, state.raised) == (result, ["ended_drop"])
-
-
 def test_concise_responses_are_no_collapse():
     assert after([0, 0.5], {1: {"length": 20.0}}, alarms={"length_drop": 0.67})[0].iteration == 1
     assert after([0, 0.5], {1: {"length": 5.0}}, sources=[FUNCTION], alarms={"length_drop": 0.67})[0].iteration == 1
-
-
-@pytest.mark.parametrize(("more", "result"), [({}, 1), (OLD, 0)])
-def test_a_drift_of_the_length_rules_a_policy_out_only_in_raft_of_0_5(more, result):
-    outcome, _ = after([0, 0.5], {1: {"length": 200.0}}, stage="raft", more=more, alarms={"length_drift": 0.5})
-    assert outcome.iteration == result
 
 
 def test_one_short_refusal_among_long_responses_is_overlap():
@@ -169,7 +156,6 @@ def test_a_run_evaluates_when_its_kl_has_risen():
     assert iterate(monitor_of(), lines) == [3, 5, 7, 10]
     assert iterate(monitor_of(), [line | {KL_ERROR: line[KL]} for line in lines]) == [10], "it may be noise"
     assert iterate(monitor_of(more={"train": {"eval_every": 4}}), lines) == [4, 8]
-    assert iterate(monitor_of(more=OLD), lines) == [10]
 
 
 def test_a_run_evaluates_at_each_new_alarm():

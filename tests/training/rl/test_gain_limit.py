@@ -20,7 +20,7 @@ GOLD = {"type": "math", "name": "gold", "weight": 0}
 
 def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, edit_before=None, kls=None, **options):
     """The outcome and the state after evaluations whose gains are these many standard deviations."""
-    more = {"eval": {"select_by": select_by}, "train": {"eval_every": 1}, "defaults_of": "0.5.0"}
+    more = {"eval": {"select_by": select_by}, "train": {"eval_every": 1}}
     options["alarms"] = {"reward_gain": 2, "kl_budget": 25} | options.get("alarms", {})
     loop = object.__new__(IterationLoop)
     monitor = monitor_of(stage, sources, more, **options)

@@ -2,6 +2,7 @@
 
 import re
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -9,7 +10,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.options.schema.release_rules import BY_RELEASE, ReleaseRules
+from rlhf_cli.options.schema import RewardMaximizingConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout import driver
 from rlhf_cli.runs.stored_run import StoredRun
@@ -57,7 +58,7 @@ def run_observed(ranks, is_separate=False, is_sensitive=False, halts_at=None, **
 
     with (
         mock.patch.object(driver, "run_jobs", observed),
-        mock.patch.dict(BY_RELEASE, {None: ReleaseRules(generates_ahead=not is_separate)}),
+        mock.patch.object(RewardMaximizingConfig, "generates_ahead", False) if is_separate else nullcontext(),
         mock.patch.object(Monitor, "check_iteration", ask_for_evaluation),
         mock.patch.object(Monitor, "check_evaluation", check_and_halt),
     ):
@@ -206,7 +207,6 @@ def test_a_failed_first_evaluation_keeps_the_responses_of_an_earlier_start(phase
         (["reward.sources=[{type: code}]"], False),
         (["reward.sources=[{type: math}, {type: code, weight: 0, held_out_only: true}]"], True),
         (["environment.tools=[{path: tools.py, function: add}]"], False),
-        (["defaults_of=0.6.0"], False),
     ],
 )
 def test_which_runs_generate_ahead(options, expected):

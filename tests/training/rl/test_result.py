@@ -105,7 +105,7 @@ def test_the_card_says_if_the_findings_outlast_the_model(best, tmp_path, monkeyp
 def test_shipped_recipes_follow_todays_defaults(stage):
     for recipe in recipes(STAGES[stage]):
         config = compose_stage(stage, [f"conf={recipe.name}"]).config
-        assert (config.defaults_of, config.optim.eps, config.selection.chooses) == (None, 1e-8, True), recipe.name
+        assert (config.optim.eps, config.selection.chooses) == (1e-8, True), recipe.name
         assert config.alarms.reward_gain, recipe.name
 
 

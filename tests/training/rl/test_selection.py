@@ -8,7 +8,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
-from rlhf_cli.options.schema import AlarmConfig, PpoConfig, RewardSourceConfig, RuleConfig, build
+from rlhf_cli.options.schema import AlarmConfig, RewardSourceConfig, RuleConfig
 from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.options.schema.stages.rl import EvalConfig
 from rlhf_cli.reporting.plots import RunMetrics, make_charts
@@ -100,18 +100,6 @@ def ppo_values(**more):
     sources = [{"type": "math"}, {"type": "rouge", "weight": 0}]
     data = {"path": "prompts.jsonl", "validation_split_percentage": 5}
     return {"model": {"path": "sft"}, "data": data, "reward": {"sources": sources}} | more
-
-
-@pytest.mark.parametrize(
-    ("iterations", "num_prompts", "interval"),
-    [(100, 64, 10), (46, 256, 23), (1000, 64, 100), (100, 512, 34), (20, 64, 7), (10, 64, 0)],
-)
-def test_the_evaluations_of_release_0_5_stay_within_their_budget(iterations, num_prompts, interval):
-    """100 iterations pay for 17.6 more, and 512 prompts cost 4.4 batches of 128: four evaluations, three intervals."""
-    config = build(PpoConfig, ppo_values(ppo={"num_iterations": iterations}, defaults_of="0.5.0"))
-    assert config.eval_interval(num_prompts) == interval
-    assert config.eval_interval(0) == 0
-    assert build(PpoConfig, ppo_values(train={"eval_every": 0})).eval_interval(num_prompts) == 0
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,6 @@ def test_a_higher_rate_is_advised_only_where_it_is_the_likely_remedy(lr, steps, 
     [
         ("grpo", [], True, []),
         ("grpo", ["ppo.keep_final_state=false", "train.save_every=5"], True, []),
-        ("grpo", ["defaults_of=0.5.0"], False, ["ppo.continue_from=runs/a"]),
         ("raft", [], True, []),
         ("raft", ["train.save_every=0"], False, []),
     ],

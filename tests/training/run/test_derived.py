@@ -96,7 +96,6 @@ def test_the_rate_rises_for_few_rows_and_small_models_only():
 def test_explicit_values_win_even_if_they_are_the_usual_ones():
     assert chosen("sft lora=r16 train.global_batch_size=64 train.epochs=1 optim.lr=2e-5", 20) == (64, 1, 2e-5)
     assert chosen("sft lora=r16 optim=adamw", 20)[2] == 2e-5
-    assert chosen("dpo optim.lr=0", 20, hidden_size=1024)[2] == 2e-6
 
 
 @pytest.mark.parametrize(
@@ -228,7 +227,7 @@ def test_the_dry_run_shows_the_choice_and_plans_the_real_micro_batch(words, caps
 
 @pytest.mark.parametrize("options", [[], ["optim=dpo"], ["train.epochs=auto"]])
 def test_a_run_that_stored_numbers_keeps_them(options, tmp_path):
-    numbers = "train.global_batch_size=64 train.epochs=1 optim.lr=0 train.micro_batch_size=8"
+    numbers = "train.global_batch_size=64 train.epochs=1 optim.lr=2e-6 train.micro_batch_size=8"
     stored = to_dict(config_of(f"dpo {numbers} run_dir={tmp_path}"))
     write_config(tmp_path, stored)
     (tmp_path / "metrics.jsonl").write_text('{"step": 1}\n')

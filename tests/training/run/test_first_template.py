@@ -91,11 +91,7 @@ def planned_template(models, stage, model, *options):
         ("rm base", "chatml"),
         ("rm head", "none"),
         ("dpo base", "chatml"),
-        ("dpo base defaults_of=0.9.0", "none"),
-        ("sft base defaults_of=0.9.0", "chatml"),
         ("sft base data.template=none", "none"),
-        ("sft base defaults_of=0.8.0", "none"),
-        ("rm base defaults_of=0.5.0", "none"),
     ],
 )
 def test_a_stage_chooses_a_template_for_messages(command, expected, models):
@@ -108,7 +104,6 @@ def test_a_stage_chooses_a_template_for_messages(command, expected, models):
         ({"text": "Hi"}, {"data__template": "none"}, "chatml", "chatml"),
         (STRINGS, {}, "chatml", "none"),
         ({"text": TRANSCRIPT + " Yes"}, {}, "transcript", "transcript"),
-        ({"text": TRANSCRIPT + " Yes"}, {"defaults_of": "0.9.0"}, "transcript", "transcript"),
     ],
 )
 def test_the_template_for_messages_after_an_earlier_run(row, options, in_sft, in_dpo, models, train, tmp_path):

@@ -7,7 +7,6 @@ from typing import ClassVar, Literal, NamedTuple
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.model import FAST_PATHS_HELP, LoadedModelConfig, LoraConfig
 from rlhf_cli.options.schema.options import opt, section
-from rlhf_cli.options.schema.release_rules import BY_RELEASE, ReleaseRules
 from rlhf_cli.options.schema.sections import DeepspeedConfig, LaunchConfig, LoggingConfig, OptimConfig
 
 
@@ -59,9 +58,6 @@ class StageConfig:
         " code",
         affects_result=False,
     )
-    defaults_of: Literal["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"] | None = opt(
-        None, "the release whose defaults apply to the options that you do not set; null = this one", before="0.5.0"
-    )
     fast_paths: bool = opt(True, FAST_PATHS_HELP, affects_result=False)
 
     # Whether the policy is compared with the model that it started from: then no dropout may tell the two apart, and
@@ -73,10 +69,6 @@ class StageConfig:
     BATCHES_ALL_REWARDS = False
     # The group of optional dependencies that the stage needs, and their modules.
     EXTRA: ClassVar[tuple[str, tuple[str, ...]] | None] = None
-
-    @property
-    def release_rules(self) -> ReleaseRules:
-        return BY_RELEASE[self.defaults_of]
 
     @property
     def frozen_policies(self) -> dict[str, str | None]:

@@ -52,11 +52,6 @@ GROUP_ESTIMATORS = ("rloo", "grpo")
 # For train.eval_every=auto.
 AUTO_EVALUATIONS = 10  # at regular intervals, after the one before training
 LEAST_EVAL_INTERVAL = 5
-# Release 0.5.0 instead kept the evaluations within a fraction of the run's time.
-EVAL_TIME_FRACTION = 0.15
-LEAST_EVAL_COST = 0.75  # in iterations: on a GPU, generating a few responses takes nearly as long as a whole batch
-EVAL_PROMPT_COST = 1.1  # in training responses
-TAX_ROW_COST = 0.25  # in responses: the row is only read
 
 
 @dataclass
@@ -387,7 +382,7 @@ class PpoConfig(RewardMaximizingConfig):
     def scoring(self) -> ScorePlan:
         has_model = any(source.type == "model" and source.weight for source in self.reward.sources)
         return super().scoring._replace(
-            scales_margin=has_model and not self.reward.normalize and self.release_rules.scales_truncation_margin,
+            scales_margin=has_model and not self.reward.normalize,
             missing_eos=self.ppo.missing_eos,
             overlong_tokens=self.ppo.overlong_tokens,
             max_new_tokens=self.generation.max_new_tokens,
@@ -400,7 +395,7 @@ class PpoConfig(RewardMaximizingConfig):
         measure = self.selected_measure
         if measure == "reward" and not stops and all(source.weight == 0 for source in self.reward.sources):
             measure = None
-        # With result=last, an alarm chooses by the reward alone, as it did in release 0.4.0.
+        # With result=last, an alarm chooses by the reward alone.
         if measure == "reward" and self.scoring.penalizes_length and (ppo.result == "best" or not stops):
             measure = "score"
         chooses = ppo.result == "best"
@@ -409,21 +404,14 @@ class PpoConfig(RewardMaximizingConfig):
             chooses,
             keeps_best=(self.has_held_out and measure is not None) if chooses else stops,
             saves_best=chooses,
-            own_limits=self.own_limits if self.release_rules.limits_decide_in_ppo else (),
+            own_limits=self.own_limits,
         )
 
     def eval_interval(self, num_prompts: int) -> int:
         """`auto` depends on counts and not on the clock, so that a run and its result can be repeated."""
         if not isinstance(self.train.eval_every, Unset):
             return self.train.eval_every
-        num_iterations = self.ppo.num_iterations
-        if self.release_rules.evaluates_on_change:
-            return max(LEAST_EVAL_INTERVAL, math.ceil(num_iterations / AUTO_EVALUATIONS)) if num_prompts else 0
-        num_rows = EVAL_PROMPT_COST * num_prompts + (TAX_ROW_COST * self.eval.tax_rows if self.eval.tax_path else 0)
-        cost = max(LEAST_EVAL_COST, num_rows / self.ppo.rollout_batch_size)
-        affordable = int(num_iterations * EVAL_TIME_FRACTION / (1 - EVAL_TIME_FRACTION) / cost)
-        num_intervals = min(AUTO_EVALUATIONS, affordable - 1)
-        return math.ceil(num_iterations / num_intervals) if num_prompts and num_intervals > 1 else 0
+        return max(LEAST_EVAL_INTERVAL, math.ceil(self.ppo.num_iterations / AUTO_EVALUATIONS)) if num_prompts else 0
 
     @property
     def ptx(self) -> PtxConfig | None:

@@ -207,20 +207,13 @@ class RaftConfig(RewardMaximizingConfig):
     @property
     def selection(self) -> SelectionPlan:
         chooses = self.raft.result == "best"
-        own_limits = self.own_limits
-        if own_limits:
-            own_limits += self.release_rules.more_raft_limits
         return SelectionPlan(
             self.selected_measure,
             chooses,
             keeps_best=self.has_held_out,
-            own_limits=own_limits,
+            own_limits=self.own_limits,
             names_iteration=chooses,
         )
-
-    @property
-    def legacy_kl_samples(self) -> int:
-        return min(self.raft.num_prompts, self.raft.batch_size)
 
     @property
     def larger_groups(self) -> str | None:

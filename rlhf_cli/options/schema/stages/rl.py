@@ -125,7 +125,7 @@ class RlLoggingConfig(LoggingConfig):
 
 @dataclass
 class PpoOptimConfig(OptimConfig):
-    lr: FloatOrAuto = opt(UnsetFloat(0.0), "peak learning rate; 0 = auto", ge=0)
+    lr: FloatOrAuto = opt(UnsetFloat(0.0), "peak learning rate", gt=0)
 
 
 class IterationPlan(NamedTuple):
@@ -265,7 +265,7 @@ class RlConfig(TrainingStageConfig, Options):
         assert self.alarms is not None
         limit = self.alarms.reward_gain
         is_lowered = isinstance(limit, Unset) and self.evaluates_kl
-        return self.release_rules.gain_limit if is_lowered else float(limit)
+        return 1.0 if is_lowered else float(limit)
 
     @property
     def has_learned_reward(self) -> bool:
@@ -285,7 +285,7 @@ class RlConfig(TrainingStageConfig, Options):
     @property
     def evaluates_on_change(self) -> bool:
         """Whether a rise of the KL or a new alarm causes an evaluation, beside those of `eval_interval`."""
-        return isinstance(self.train.eval_every, Unset) and self.has_held_out and self.release_rules.evaluates_on_change
+        return isinstance(self.train.eval_every, Unset) and self.has_held_out
 
     def eval_interval(self, num_prompts: int) -> int:
         """Iterations between evaluations on this many prompts; 0 = only at the start and at the end."""
@@ -388,7 +388,6 @@ class RlConfig(TrainingStageConfig, Options):
             yield Problem("generation.temperature", "must be > 0: training needs sampled responses, not greedy ones")
         hold_out = "data.validation_split_percentage or data.eval_path"
         if not self.has_held_out:
-            # Not eval.pick: the recipes of earlier releases set it, and also run without held-out prompts.
             yield from unread(self.eval, ("num_prompts", "select_by", "temperature"), hold_out, "eval.")
             for number, source in enumerate(self.reward.sources):
                 yield from unread(source, ("held_out_only",), hold_out, f"reward.sources[{number}].")

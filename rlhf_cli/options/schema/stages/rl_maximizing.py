@@ -27,11 +27,10 @@ class RlMethodConfig(Options):
     ref: str | None = opt(
         None, "reference model for the KL: run directory, local directory or Hub ID; null = model.path", names="model"
     )
-    kl_samples: int | Literal["legacy"] | None = opt(
+    kl_samples: int | None = opt(
         None,
         "with kl_coef=0: responses per iteration on which the KL to the reference is estimated; null = 1 in 16, at"
-        " least 4; legacy = only for resumed runs of earlier releases",
-        before="legacy",
+        " least 4",
         ge=2,
         affects_result=False,
     )
@@ -102,17 +101,12 @@ class RewardMaximizingConfig(RlConfig):
         has_slow_reward = any(source.kind.is_slow for source in sources)
         if has_slow_reward or self.environment.is_enabled or self.eval_temperature != self.generation.temperature:
             return False
-        return self.has_held_out and self.release_rules.generates_ahead
+        return self.has_held_out
 
     @property
     def num_scored(self) -> int:
         num_prompts = self.eval.num_prompts if self.has_held_out else 0
         return super().num_scored + self.num_evaluations(num_prompts) * num_prompts
-
-    @property
-    def legacy_kl_samples(self) -> int:
-        """The number of responses that `kl_samples=legacy` stands for."""
-        return self.iterations.num_responses
 
     @property
     def larger_groups(self) -> str | None:

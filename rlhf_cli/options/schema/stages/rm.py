@@ -100,7 +100,7 @@ class RmConfig(SupervisedConfig):
 
     @property
     def tuning(self) -> Tuning:
-        if not self.release_rules.scales_reward_model_rate or self.model.init == "scratch":
+        if self.model.init == "scratch":
             return SFT_TUNING._replace(max_epochs=RM_TUNING.max_epochs)
         return RM_TUNING
 

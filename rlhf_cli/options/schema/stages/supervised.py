@@ -133,8 +133,8 @@ class LanguageModelConfig(SupervisedConfig):
 class DpoOptimConfig(SupervisedOptimConfig):
     lr: FloatOrAuto = opt(
         UnsetFloat(0.0),
-        "peak learning rate; 0 = the automatic rate of a large dataset",
-        ge=0,
+        "peak learning rate",
+        gt=0,
     )
 
 

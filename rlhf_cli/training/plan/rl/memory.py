@@ -251,8 +251,7 @@ class Estimate:
         )
 
     def _fastest_vllm(self, gpu_bytes: int) -> VllmNeeds:
-        min_gain = self.config.release_rules.min_split_gain
-        return self._vllm_work.fastest(self._vllm_splits, gpu_bytes - self._beside_vllm, gpu_bytes, min_gain)
+        return self._vllm_work.fastest(self._vllm_splits, gpu_bytes - self._beside_vllm, gpu_bytes)
 
     @cached_property
     def _vllm_work(self) -> VllmWork:

@@ -28,6 +28,7 @@ from rlhf_cli.training.plan.rl.models import find_models
 from rlhf_cli.training.plan.search import Needs
 from rlhf_cli.training.plan.slow_paths import report_missing_paths
 from rlhf_cli.training.plan.supervised import planned_dtype, why_unsplittable
+from rlhf_cli.training.plan.tensor_parallel import MIN_SPLIT_GAIN
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 
 MONITORED = 1 / 16  # about this fraction of the responses is read by a reference that only monitors the KL
@@ -100,7 +101,7 @@ class RlWorkload:
         elif self.for_gpu and isinstance(config.generation.vllm.tensor_parallel, Unset):
             options[TENSOR_PARALLEL] = estimate.vllm.settings.tensor_parallel
         seconds, offload_seconds = self._iteration_seconds(config, estimate)
-        split_penalty = config.release_rules.min_split_gain - 1 if options.get(TENSOR_PARALLEL, 1) > 1 else 0.0
+        split_penalty = MIN_SPLIT_GAIN - 1 if options.get(TENSOR_PARALLEL, 1) > 1 else 0.0
         return Needs(
             estimate.checked_phases,
             estimate.host + estimate.loading_bytes,

@@ -106,9 +106,8 @@ class HeldOutPrompts:
             rows = response_rows(self.config, models.format, samples, scores, columns)
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
-        if self.config.release_rules.matches_lengths:
-            metrics["eval_matched_distinct_2"] = matched_distinct_2(samples, state.first_eval.get("eval_length"))
-            metrics["eval_overlap"] = overlap([sample.text_ids.tolist() for sample in samples])
+        metrics["eval_matched_distinct_2"] = matched_distinct_2(samples, state.first_eval.get("eval_length"))
+        metrics["eval_overlap"] = overlap([sample.text_ids.tolist() for sample in samples])
         return metrics | {
             **{f"eval_{name}": text[f"text/{name}"] for name in ("length", "distinct_2", "repetition", "blank_rate")},
             "eval_ended": sum(sample.is_finished for sample in samples) / len(samples),

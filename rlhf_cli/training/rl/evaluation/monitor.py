@@ -60,8 +60,7 @@ class Monitor:
         state.watched = [first, *latest[-config.alarms.window :]]
         if not samples:
             return
-        if config.release_rules.matches_lengths:
-            metrics[DISTINCT_2] = matched_distinct_2(samples, first[LENGTH])
+        metrics[DISTINCT_2] = matched_distinct_2(samples, first[LENGTH])
         counted = samples[:: math.ceil(len(samples) / MAX_WATCHED)]
         responses = [Response.of(sample) for sample in counted]
         state.training_baseline = state.training_baseline or baseline_of(responses)

@@ -32,7 +32,7 @@ def with_first_template(
         current: `none`, with what the model has read so far.
         run: None in a dry run.
     """
-    if config.data.template != "auto" or not config.release_rules.marks_roles:
+    if config.data.template != "auto":
         return config.data
     if run is None:
         name = _first_template(config, current, planned_command.get(PlannedCommand()).resumed)
@@ -60,8 +60,6 @@ def _first_template(config: SupervisedConfig | RlConfig, current: Template, run_
     found = find(model.path, "policy", "reward") if model.path and _is_pretrained(config) else Artifact("", "")
     has_head = bool(found.path) and _continues_head(config)
     can_teach = isinstance(config, SupervisedConfig) and config.TEACHES_TEMPLATE and not has_head
-    if not config.release_rules.marks_turns:
-        return "chatml" if can_teach and not found.template and "messages" in spellings(config.data) else "none"
     if TURNS in current.has_read:
         return "none"
     name = _marking_template(config, current)

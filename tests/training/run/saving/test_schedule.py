@@ -38,8 +38,6 @@ def test_the_checkpoints_of_six_steps(save_every, has_waited, expected):
         ("raft", [], None, 30, 570),
         ("raft", [], 10, 0.01, 0),
         ("ppo", ["train.save_every=0"], 200, 200, 1800),
-        ("rm", ["defaults_of=0.5.0"], 200, 100, 1800),
-        ("raft", ["defaults_of=0.5.0"], 200, 30, 0),
     ],
 )
 def test_the_wait_for_the_next_checkpoint(stage, overrides, save_seconds, gigabytes, expected):

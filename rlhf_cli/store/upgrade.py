@@ -1,0 +1,199 @@
+"""Turn what any release has stored into today's form. No other module asks which release made a run.
+
+Readers apply these functions in memory, and only a resume writes their results (`store/manifest.py`). A step records
+facts, in the form in which a new run stores them. Steps that depend on the release apply only to a manifest of an
+earlier format, so they never see their own results.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.common.files import read_object, read_rows, read_yaml
+from rlhf_cli.errors import DataError
+from rlhf_cli.options.automatic.composed import CHOICES
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at, with_options
+from rlhf_cli.options.schema.options import AUTO, item_class, known_keys
+from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
+from rlhf_cli.options.schema.source_types import type_of
+from rlhf_cli.options.schema.unread import reset_unread
+from rlhf_cli.store.layout import CHECKPOINTS, LOOP_STATE, METRICS, RUN_CONFIG
+
+Values = dict[str, Any]
+
+MANIFEST_VERSION = 3
+
+
+def is_current(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a manifest needs no step that depends on its release. Neither does a missing one."""
+    version = manifest.get("schema_version")
+    return not isinstance(version, int) or version >= MANIFEST_VERSION
+
+
+def _started_before(manifest: Mapping[str, Any], release: str) -> bool:
+    """`release` is 0.3.0 or later, since the earlier ones cannot be told apart."""
+    return not is_current(manifest) and _numbers(manifest.get("started_by")) < _numbers(release)
+
+
+def _written_before(manifest: Mapping[str, Any], release: str) -> bool:
+    """Like `_started_before`, for the last start, which has written config.yaml."""
+    last = option_in(manifest, "versions.rlhf-cli")
+    return _started_before(manifest, release) and _numbers(last) < _numbers(release)
+
+
+def _numbers(version: object) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", str(version))[:3]]
+
+
+def _stored_config(run_dir: Path) -> Any:
+    """Return config.yaml as it is; None if it is missing or corrupt."""
+    with suppress(DataError):
+        return read_yaml(run_dir / RUN_CONFIG)
+    return None
+
+
+# --- manifest.json
+
+# Entries that are empty if a release did not store them.
+MAPPINGS = ("commits", "lengths", "derived", "extended_from", "input_runs", "metrics")
+LISTS = ("parents", "data", "data_changes", "code_changes", "rate_changes", "alarms")
+
+
+def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
+    """Return a manifest with today's entries. It keeps its `schema_version` until a resume writes it."""
+    manifest = dict(stored)
+    manifest |= {key: {} for key in MAPPINGS if manifest.get(key) is None}
+    manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
+    if is_current(manifest):
+        return manifest
+    if not manifest.get("started_by"):
+        # Releases up to 0.3.0 all stored the version "0.1.0". Of these, only 0.3.0 wrote choices.json.
+        manifest["started_by"] = "0.3.0" if (run_dir / CHOICES).is_file() else "0.2.0"
+    if _started_before(manifest, "0.7.0"):
+        manifest["derived"] = _unrecorded_values(run_dir) | manifest["derived"]
+    return manifest
+
+
+def _unrecorded_values(run_dir: Path) -> Values:
+    """Return the automatic values that were constants, or that only the log or a checkpoint has."""
+    config = _stored_config(run_dir)
+    values = {"ppo.kl_coef": 0.05} if option_in(config, "ppo.kl_coef") == AUTO else {}
+    if option_in(config, "optim.lr") == 0 and (run_dir / METRICS).is_file():
+        lines, _ = read_rows(run_dir / METRICS, lambda line: isinstance(line.get("learning_rate"), float))
+        logged = [line["learning_rate"] for line in lines]
+        if len(logged) > 1 and logged[-1] <= logged[-2]:  # the warm-up is over, so the log has the peak
+            values["optim.lr"] = max(logged)
+    for path in (run_dir / CHECKPOINTS).glob(f"step_*/{LOOP_STATE}"):
+        state = read_object(path)
+        rates = {"optim.lr": option_in(state, "loop.lr"), "ppo.critic_lr": option_in(state, "loop.critic_lr")}
+        values |= {option: rate for option, rate in rates.items() if rate}
+    return values
+
+
+# --- config.yaml
+
+# An option, a value that it no longer takes, and today's.
+REPLACED_VALUES = (
+    ("optim.lr", 0, AUTO),
+    ("ppo.kl_samples", "legacy", None),
+    ("raft.kl_samples", "legacy", None),
+    ("launch.launcher", "elastic", "local"),
+    ("launch.launcher", "deepspeed", "ssh"),
+)
+
+
+def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any]) -> Values:
+    """Return a run's complete config in today's schema.
+
+    Args:
+        stored: Its `stage` is one of STAGES.
+        manifest: The result of `upgrade_manifest`; {} if it is missing or corrupt.
+    """
+    schema = STAGES[stored["stage"]].config
+    values = with_newer_options(schema, without_options(stored, REMOVED_OPTIONS))
+    values = with_options(values, {key: new for key, old, new in REPLACED_VALUES if option_in(values, key) == old})
+    if _written_before(manifest, "0.9.0") and option_in(values, "train.keep_checkpoints") == 2:
+        values = with_options(values, {"train.keep_checkpoints": AUTO})  # the default, which meant the same
+    if _written_before(manifest, "0.7.0"):
+        for source in _entries(option_in(values, "reward.sources")):
+            if type_of(source).is_model:
+                source["show_reasoning"] = True  # false was stored and ignored
+    return reset_unread(schema, values, given={})
+
+
+def with_newer_options(schema: Any, values: Mapping[str, Any]) -> Values:
+    """Give each missing option the value of its `before`."""
+    result = dict(values)
+    for field in dataclasses.fields(schema):
+        value = values.get(field.name, {})
+        if dataclasses.is_dataclass(field.type):
+            if isinstance(value, Mapping):
+                result[field.name] = with_newer_options(field.type, value)
+        elif field.name not in values:
+            result[field.name] = copy.deepcopy(field.metadata["before"])
+        elif (item := item_class(field.type)) and _entries(value):
+            result[field.name] = [with_newer_options(item, entry) for entry in value]
+    return result
+
+
+def dated_options(schema: type) -> list[str]:
+    """Return the options that get another value than their default if a stored config lacks them."""
+    fields = {key: field for key, field in known_keys(schema).items() if field.default is not dataclasses.MISSING}
+    return [key for key, field in fields.items() if field.metadata["before"] != field.default]
+
+
+def _entries(value: Any) -> list[Values]:
+    """Return a list of sections, or [] for any other value."""
+    return value if isinstance(value, list) and all(isinstance(entry, dict) for entry in value) else []
+
+
+# --- choices.json
+
+# The defaults of the entries of reward.sources, reward.rules and environment.tools up to 0.10.0, except for null.
+ENTRY_DEFAULTS = {
+    "weight": 1.0,
+    "held_out_only": False,
+    "where": {},
+    "measure": "log_prob",
+    "sees": "dialogue",
+    "template": "auto",
+    "dtype": "auto",
+    "trust_remote_code": False,
+    "images": "read",
+    "processor_kwargs": {},
+    "kwargs": {},
+    "convention": "auto",
+    "include_prompt": False,
+    "reference": "reference",
+    "rouge": "rougeL",
+    "rubric_column": "rubric",
+    "use_reference": False,
+    "mode": "score",
+    "sandbox": "bwrap",
+    "partial_credit": False,
+    "time_limit": 5,
+    "memory_limit": 1024,
+    "score": -1.0,
+}
+
+
+def upgrade_choices(stored: Mapping[str, Any], run_dir: Path) -> Values:
+    """Add `named`, the options that the user has set in each entry of a list: those that differ from their defaults."""
+    if "named" in stored or "given" not in stored:  # before 0.5.0, no option counts as set
+        return dict(stored)
+    config = _stored_config(run_dir)
+    defaults = dict(ENTRY_DEFAULTS)
+    if value_at(config, ["defaults_of"]) in (ABSENT, "0.5.0"):
+        defaults["max_length"] = 2048
+    named = {}
+    for key in ("reward.sources", "reward.rules", "environment.tools"):
+        entries = _entries(option_in(config, key))
+        named[key] = [[name for name in entry if entry[name] != defaults.get(name)] for entry in entries]
+    return {**stored, "named": named}
