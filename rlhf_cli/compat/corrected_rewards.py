@@ -12,7 +12,6 @@ from rlhf_cli.common.notices import CORRECTED_REWARD, notify
 from rlhf_cli.compat.corrected_inputs import had_pairs, has_other_frame, reads_other_format, reads_other_tokens
 from rlhf_cli.compat.foreign_references import has_foreign_references
 from rlhf_cli.compat.other_scripts import MIN_FRACTION_IN_RL, misread_rewards
-from rlhf_cli.compat.quoted_scale import has_doubtful_grades
 from rlhf_cli.compat.release import last_started_before, started_before
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.compat.score_tokens import earlier_token
@@ -43,13 +42,11 @@ CORRECTIONS = {
     "model_text": "a reward model reads a response as it did in its training",
     "frame": "a response no longer includes whitespace of the chat template",
     "other_tasks": "`math` skips the references of other verifiers",
-    "quoted_scale": "a scale that a judge mentions is not taken for its grade",
     "booleans": "your code gets a table's booleans in another type",
     "model_format": "a reward model gets a chat template only if it was trained with it, and then for every prompt",
     "one_text": "a classifier reads a prompt and its response as one text, not as a pair",
     "math_scripts": "`math` reads Chinese and Japanese",
     "rouge_scripts": "`rouge` reads the letters outside a-z",
-    "judge_scripts": "a scale that a judge mentions in another language is not taken for its grade",
     "ngram_scripts": "a rule with `ngram` matches text without spaces",
 }
 # These change reward models' scores.
@@ -137,7 +134,6 @@ def corrections_of_0_8(
         "model_text": any(reads_other_tokens(config, info, texts(), format) for config, info in _models(rewards)),
         "frame": rewards.sources and format and has_other_frame(format, texts()),
         "other_tasks": has_foreign_references(rewards.config.sources, texts()),
-        "quoted_scale": rewards.has_judge and has_doubtful_grades(run_dir),
     }
     return [name for name in applies if applies[name]]
 

@@ -8,10 +8,8 @@ from functools import partial
 from pathlib import Path
 
 from rlhf_cli.common.words import is_unspaced
-from rlhf_cli.compat.quoted_scale import has_doubtful_grades
 from rlhf_cli.options.schema import RewardSourceConfig, RuleConfig
 from rlhf_cli.reward.columns import find_reference
-from rlhf_cli.reward.judge.languages import has_other_script
 from rlhf_cli.reward.math.cjk.words import has_cjk
 from rlhf_cli.reward.rouge import rouge_words
 from rlhf_cli.reward.source import ScoredText
@@ -39,8 +37,6 @@ def misread_rewards(
             checks.append(("math_scripts", partial(_is_misread, source, has_cjk)))
         elif source.type == "rouge":
             checks.append(("rouge_scripts", partial(_is_misread, source, _has_other_words)))
-        elif source.type == "judge" and run_dir and has_doubtful_grades(run_dir, parser=2):
-            checks.append(("judge_scripts", partial(_is_misread, source, has_other_script)))
     if any(rule.ngram is not None for rule in rules):
         checks.append(("ngram_scripts", lambda text: is_unspaced(text.plain_prompt)))
     found = set()

@@ -24,13 +24,14 @@ from rlhf_cli.errors import ConfigError, Problem, RunFailed, within
 from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig, public
 from rlhf_cli.reward.source import Progress
 
-MAX_RATE_LIMIT_SECONDS = 600  # a longer limit is a daily quota, which ends the run
-MAX_RATE_LIMIT_PAUSE = 30  # seconds between tries when the server names no time
+MAX_WAIT_SECONDS = 600  # enough to restart a large model; a longer rate limit is a daily quota
+MAX_PAUSE_SECONDS = 30  # between tries, when the server names no time
 MAX_BODY_BYTES = 16 << 20
 SHOWN_CHARS = 200  # of a body, in a message
 MIN_SECRET_CHARS = 4  # longer than a status code
 REFUSALS = (400, 413, 422, 451)  # of one request's content, such as a filtered or overlong prompt
-MODERATION = re.compile("moderat|flagged|content.(?:filter|policy)", re.IGNORECASE)  # some gateways refuse with 403
+MODERATION = re.compile(rb"moderat|flagged|content.(?:filter|policy)", re.IGNORECASE)  # some gateways refuse with 403
+MODERATION_CODE = re.compile(rb'"(?:code|type)": *"[^"]*(?:%s)' % MODERATION.pattern, re.IGNORECASE)
 # The data of a data URI, or a PNG or JPEG file in base64 without one. JSON may escape its slashes.
 BASE64_IMAGE = re.compile(r"(?:(?<=;base64,)|iVBORw0KGgo|\\?/9j\\?/)[A-Za-z0-9+/=\\]+(?:\.\.\.[A-Za-z0-9+/=\\]+)?")
 QUOTA_USED_UP = "insufficient_quota"  # OpenAI's code for a 429 that waiting does not cure
@@ -56,57 +57,53 @@ class Refused(RunFailed):
         self.body = body
 
 
+class Blocked(Refused):
+    """A content filter rejected this request."""
+
+
 class Transient(Exception):
     """A failure that may pass. `pause` is the server's Retry-After, in seconds."""
 
-    def __init__(self, text: str, is_rate_limit: bool = False, pause: int = 0):
+    def __init__(self, text: str, pause: int = 0):
         super().__init__(text)
-        self.is_rate_limit = is_rate_limit
         self.pause = pause
 
 
 class RetryPolicy:
     """How long to wait before each retry of one request, and when to give up.
 
-    Errors count against `retries`. Rate limits do not: they are waited out until no thread has had a response for
-    MAX_RATE_LIMIT_SECONDS.
+    Failures are waited out until no thread has had a response for MAX_WAIT_SECONDS. A server that has never been
+    reached gets only `retries` retries, since its URL is probably wrong.
     """
 
     def __init__(self, server: JsonServer):
         self.server = server
-        self.errors = 0
-        self.rate_limits = 0
-        self.seconds_limited = 0
-        self.responses = server.responses
+        self.responses = -1
+        self.failing_since = 0.0
+        self.seconds_paused = 0
 
     def __call__(self, state: tenacity.RetryCallState) -> int:
         """The seconds to wait. Raises RunFailed to give up."""
         failure = state.outcome and state.outcome.exception()
         assert isinstance(failure, Transient)
-        who = self.server.who
-        if failure.pause > MAX_RATE_LIMIT_SECONDS:
+        server = self.server
+        who = server.who
+        if failure.pause > MAX_WAIT_SECONDS:
             raise RunFailed(f"{who} asks to wait {failure.pause} s: {failure}. Run the same command again after that")
-        if failure.is_rate_limit:
-            if self.server.responses > self.responses:
-                self.responses = self.server.responses
-                self.seconds_limited = 0
-            if self.seconds_limited >= MAX_RATE_LIMIT_SECONDS:
-                raise RunFailed(
-                    f"{who} was rate-limited for {self.seconds_limited} s: {failure}. Run the command again later"
-                )
-            backoff: int = min(2**self.rate_limits, MAX_RATE_LIMIT_PAUSE)
-            self.rate_limits += 1
-            self.seconds_limited += max(failure.pause, backoff)
-        else:
-            backoff = 2**self.errors
-            self.errors += 1
-            if self.errors > self.server.retries:
-                raise RunFailed(
-                    f"{who} gave no response in {self.errors} tries: {failure}. Check the server, or raise"
-                    f" {self.server.key}.timeout or .retries"
-                )
-        wait = max(failure.pause, backoff)
-        notify("server_failed", f"{who}: {failure}; retrying in {wait:.0f} s", subject=self.server.key)
+        if not server.was_reached and state.attempt_number > server.retries:
+            advice = f"Check the server and {server.key}.url, or raise {server.key}.retries"
+            raise RunFailed(f"{who} was not reached in {state.attempt_number} tries: {failure}. {advice}")
+        if server.responses > self.responses:
+            self.responses = server.responses
+            self.failing_since = time.monotonic()
+            self.seconds_paused = 0
+        seconds = max(self.seconds_paused, time.monotonic() - self.failing_since)
+        if server.was_reached and seconds >= MAX_WAIT_SECONDS:
+            advice = f"Check the server and {server.key}.timeout, then run the same command again"
+            raise RunFailed(f"{who} has failed for {seconds:.0f} s: {failure}. {advice}")
+        wait: int = max(failure.pause, min(2 ** (state.attempt_number - 1), MAX_PAUSE_SECONDS))
+        self.seconds_paused += wait
+        notify("server_failed", f"{who}: {failure}; retrying in {wait} s", subject=server.key)
         return wait
 
 
@@ -126,6 +123,7 @@ class JsonServer:
         self.key = key
         self.sleep: Callable[[float], None] = time.sleep
         self.responses = 0  # so far, to all threads
+        self.was_reached = False
         self.description = str(public(config.url))  # without secrets
         self.who = f"{what} ({self.description})"
         self.headers = {
@@ -171,6 +169,10 @@ class JsonServer:
         except (ValueError, RecursionError) as error:
             raise RunFailed(f"{self.who} did not return JSON: {shown}") from error
 
+    def is_empty(self, content: bytes) -> bool:
+        """Whether a successful response has no result. A gateway sends blank lines while its provider is slow."""
+        return not content.strip()
+
     def _post(self, body: bytes) -> bytes:
         """The body of a successful response. Raises Transient, or RunFailed if a retry would not help."""
         try:  # the client's own timeout starts again with every byte that arrives
@@ -185,6 +187,8 @@ class JsonServer:
                 ) from error
             raise Transient(text) from error
         status = _error_status(content) if response.is_success else response.status_code
+        if status is None and self.is_empty(content):
+            raise Transient(f"an empty response: {self._shown(content)}")
         if status is None:
             return content
         text = f"HTTP {response.status_code} {self.hide_secrets(response.reason_phrase)}: {self._shown(content)}"
@@ -192,14 +196,18 @@ class JsonServer:
         if is_rate_limit or status == HTTPStatus.REQUEST_TIMEOUT or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             pause = response.headers.get("Retry-After", "")  # seconds, or a date, which rate limits do not use
             seconds = math.ceil(float(pause)) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", pause) else 0
-            raise Transient(text, is_rate_limit, seconds)
-        if status in REFUSALS or (status == HTTPStatus.FORBIDDEN and MODERATION.search(text)):
+            raise Transient(text, seconds)
+        # An error may repeat the request, whose own words say nothing about a filter.
+        names_filter = MODERATION_CODE.search(content) or (MODERATION.search(content) and not MODERATION.search(body))
+        if names_filter and status in (*REFUSALS, HTTPStatus.FORBIDDEN):
+            raise Blocked(f"{self.who} blocked the request: {text}", content)
+        if status in REFUSALS:
             raise Refused(f"{self.who} refused the request: {text}", content)
         raise RunFailed(f"{self.who} refused the request: {text}")
 
     def _exchange(self, body: bytes) -> tuple[httpx2.Response, bytes]:
         content = bytearray()
-        with self._client.stream("POST", self.url, content=body) as response:
+        with self._client.stream("POST", self.url, content=body, extensions={"trace": self._trace}) as response:
             try:
                 for chunk in response.iter_bytes():
                     content += chunk
@@ -209,6 +217,10 @@ class JsonServer:
                 if response.is_success:  # of an error the status is enough
                     raise
         return response, bytes(content)
+
+    def _trace(self, event: str, info: Any) -> None:
+        if event.endswith("send_request_headers.started"):
+            self.was_reached = True
 
     def _shown(self, content: bytes) -> str:
         return repr(self.hide_secrets(content[: 16 * SHOWN_CHARS].decode("utf-8", "replace"))[:SHOWN_CHARS])

@@ -15,10 +15,7 @@ from rlhf_cli.reward.client import JsonServer
 from rlhf_cli.reward.columns import columns_of
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.function.arguments import prompt_messages, rendered_prompt_and_query, source_tokenizer
-from rlhf_cli.reward.judge import Judge
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, check_rewards, group_indices, pack_groups
-
-__all__ = ["HttpSource", "Judge"]  # earlier releases defined Judge here
 
 
 class HttpSource(JsonServer):

@@ -8,7 +8,6 @@ from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, RuleConfig
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
 from tests.support.reward_models import write_run
-from tests.support.stage_cases import write_rows
 
 ENGLISH = ScoredText("What’s 2 × π at the café?", "It’s 2π.", {"reference": "It’s “6.28”"})
 CHINESE = ScoredText("一共有几个？", "", {"reference": "42个"})
@@ -33,14 +32,6 @@ def test_stored_scores_of_misread_rows_are_outdated(source, text, names, tmp_pat
     for release, expected in (("0.9.0", names), ("0.10.0", [])):
         run_dir = write_run(tmp_path / release, started_by=release)
         assert score_revisions(run_dir, rewards, [text].copy).get("corrections", []) == expected
-
-
-@pytest.mark.parametrize(("verdict", "parser", "is_corrected"), [("10", 2, True), ("7", 2, False), ("10", 3, False)])
-def test_a_judge_is_corrected_only_if_it_may_have_quoted_its_scale(verdict, parser, is_corrected, tmp_path):
-    write_rows(tmp_path / "verdicts.jsonl", [{"verdict": verdict, "parser": parser}])
-    judges = [RewardSourceConfig(type="judge")]
-    assert misread_rewards(judges, [CHINESE].copy, tmp_path) == ["judge_scripts"] * is_corrected
-    assert misread_rewards(judges, [ENGLISH].copy, tmp_path) == []
 
 
 def test_only_a_rule_on_words_is_corrected():

@@ -620,7 +620,7 @@ def test_raft_with_an_environment_resumes_within_an_iteration(rlhf, name):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("grpo_judge"))
-def test_grpo_reuses_its_stored_verdicts(questions, rlhf, name):
+def test_grpo_keeps_its_stored_verdicts_and_asks_new_questions(questions, rlhf, name):
     run_dir = Path("runs", name)
     expected = read_metrics(run_dir)[-1]
     assert expected["reward_stats/judge/requests"] > 0
@@ -629,29 +629,37 @@ def test_grpo_reuses_its_stored_verdicts(questions, rlhf, name):
 
     assert "resumed from" in rlhf(name)
 
-    added = rows_of(run_dir / "verdicts.jsonl")[len(stored) :]
-    ends_of_scale = {row["request"] for row in stored if row["verdict"] in ("0", "10") and "parser" not in row}
-    assert len(questions) == len(added)
-    assert {row["request"] for row in added} <= ends_of_scale
-    assert read_metrics(run_dir)[-1]["reward/judge"] == pytest.approx(expected["reward/judge"])
+    found = rows_of(run_dir / "verdicts.jsonl")
+    assert found[: len(stored)] == stored
+    assert len(found) - len(stored) == len(questions) > 0
+    assert 0 <= read_metrics(run_dir)[-1]["reward/judge"] <= 1
 
 
 @pytest.mark.parametrize(("release", "name"), runs("evaluate_judge"))
-def test_an_evaluation_reuses_its_episodes_and_asks_only_for_missing_verdicts(questions, rlhf, name):
+def test_a_finished_evaluation_stays_as_it_is(questions, rlhf, name):
+    files = [Path("runs", name, file) for file in ("evaluation.json", "verdicts.jsonl")]
+    stored = [file.read_bytes() for file in files]
+
+    rlhf(name)
+
+    assert questions == []
+    assert [file.read_bytes() for file in files] == stored
+
+
+@pytest.mark.parametrize(("release", "name"), runs("evaluate_judge"))
+def test_an_evaluation_reuses_its_episodes_and_keeps_its_verdicts(questions, rlhf, name):
     run_dir = Path("runs", name)
     before = json.loads((run_dir / "evaluation.json").read_text())
     responses = rows_of(run_dir / "responses.jsonl")
     assert "length" in {row["ending"] for row in responses} != {"length"}
     (run_dir / "responses.jsonl").unlink()
-    _, *kept = (run_dir / "verdicts.jsonl").read_text().splitlines(keepends=True)
-    assert kept
-    (run_dir / "verdicts.jsonl").write_text("".join(kept))
+    stored = rows_of(run_dir / "verdicts.jsonl")
 
     rlhf(name)
 
-    assert len(questions) == 1
+    assert rows_of(run_dir / "verdicts.jsonl")[: -len(questions)] == stored
     assert episodes(rows_of(run_dir / "responses.jsonl")) == episodes(responses)
     after = json.loads((run_dir / "evaluation.json").read_text())
-    assert after["win_rates"] == before["win_rates"]
+    assert after["judge"]["questions"] == before["judge"]["questions"]
     for policy, results in before["policies"].items():
         assert {measure: after["policies"][policy][measure] for measure in results} == pytest.approx(results)

@@ -27,7 +27,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.stages.annotate.study import Item
 from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.stages.score.rows import survey_rows
-from tests.support.http_server import Server, completion, sent_reds
+from tests.support.http_server import Server, sent_reds, verdict
 from tests.support.image_data import images_of
 from tests.support.image_families import write_image, write_image_model
 from tests.support.report_cases import make_run, parsed, texts
@@ -90,7 +90,7 @@ def test_evaluate_scores_and_judges_with_the_images(generated, run_on_ranks, tmp
     images = [write_image(tmp_path, seed) for seed in (0, 3)]
     prompts = write_rows(tmp_path / "prompts.jsonl", [{"prompt": prompt_value(asked(image))} for image in images])
     server = Server()
-    server.answers = [completion("[[A]]")]
+    server.answers = [verdict("A")]
     policies = f"evaluate.policies=[{folder / 'policy'},{write_image_model(tmp_path / 'other', seed=1)}]"
     words = [policies, f"data.path={prompts}", function_source(folder), "generation.max_new_tokens=4"]
     words += [f"evaluate.judge.url={server.url}", "evaluate.judge.model=m", "evaluate.judge.parallel=1"]

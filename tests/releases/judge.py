@@ -34,7 +34,9 @@ def mock_judge() -> Iterator[MockJudge]:
             questions.append(question)
             number = zlib.crc32(question.encode())
             verdict = "ABC"[number % 3] if "<answer_a>" in question else number % 11
-            choice = {"message": {"content": f"[[{verdict}]]"}, "finish_reason": "stop"}
+            stated = json.dumps({"reason": "So it is.", "better" if "<answer_a>" in question else "grade": verdict})
+            content = stated if "response_format" in request else f"[[{verdict}]]"  # as earlier releases ask for it
+            choice = {"message": {"content": content}, "finish_reason": "stop"}
             body = json.dumps({"choices": [choice], "usage": {"prompt_tokens": 100, "completion_tokens": 5}}).encode()
             self.send_response(200)
             self.send_header("Content-Length", str(len(body)))

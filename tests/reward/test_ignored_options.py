@@ -17,7 +17,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import ScoredText
-from tests.support.http_server import Server, completion
+from tests.support.http_server import Server, verdict
 from tests.support.reward_models import write_decoder
 from tests.support.run_files import write_config
 
@@ -109,7 +109,7 @@ def test_every_option_is_read_by_a_source_or_named_in_a_warning(kind, tmp_path):
     """This fails for a new option until the types that read it list it in their records, and only those."""
     server = Server()
     if kind == "judge":
-        server.answers = [completion("[[A]]")]
+        server.answers = [verdict("A")]
     if kind in ("model", "classifier"):
         write_decoder(tmp_path, labels=["bad", "good"])
     model = {"path": str(tmp_path), "label": "good", "template": "hh"}

@@ -17,7 +17,7 @@ from rlhf_cli.reward.judge.client import Judge, VerdictStore
 from rlhf_cli.reward.judge.pairs import agreement_with_raters, compare_pairs, pair_of
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, group_indices
-from tests.support.http_server import Server, completion, decoded, sent_reds
+from tests.support.http_server import Server, decoded, sent_reds, verdict
 
 RED = 200
 BLUE = 10
@@ -126,7 +126,7 @@ def test_a_data_uri_has_the_upright_pixels_and_no_exif(tmp_path, name, media_typ
 
 def test_a_judge_sees_the_images_and_its_verdicts_are_stored_by_their_content(tmp_path, red, blue):
     server = Server()
-    server.answers = [lambda request: completion(f"[[{sent_reds(request)[0] / 100}]]")]
+    server.answers = [lambda request: verdict(sent_reds(request)[0] / 100)]
     rewards = opened(type="judge", url=server.url, model="m", parallel=1)
     copy = write_color(tmp_path / "copy.png", RED)
     total = rewards.score([text(red), text(blue), text(copy), text(blue, red)]).total
@@ -139,7 +139,7 @@ def test_a_judge_sees_the_images_and_its_verdicts_are_stored_by_their_content(tm
 
 def test_the_pairwise_judge_keeps_prompts_with_other_images_apart(red, blue):
     server = Server()
-    server.answers = [completion("[[C]]")]
+    server.answers = [verdict("C")]
     settings = JudgeConfig(url=server.url, model="m", parallel=1)
     pairs = [pair_of(text(image), text(image, response="5"), settings) for image in (red, red, red, blue)]
     compare_pairs(Judge(settings, "evaluate.judge"), pairs, VerdictStore(), lambda count: None)
@@ -161,7 +161,7 @@ def test_a_scoring_server_gets_data_uris(red, blue):
 @pytest.mark.parametrize("source", [{"type": "http"}, {"type": "judge", "model": "m"}])
 def test_images_can_be_withheld(red, source):
     server = Server()
-    server.answers = [completion("[[1]]") | {"rewards": [1]}]
+    server.answers = [verdict(1) | {"rewards": [1]}]
     opened(url=server.url, images="ignore", **source).score([text(red)])
     assert "base64" not in json.dumps(server.asked)
 

@@ -1,180 +1,76 @@
-"""A grade or a letter that a judge only mentions is never its verdict."""
+"""Which replies of a judge have a verdict."""
 
+import json
+
+import jsonschema
 import pytest
 
-from rlhf_cli.reward.judge.prompts import as_data, read_verdict
+from rlhf_cli.reward.judge.prompts import BETTER, GRADE, as_data, read_verdict, response_format
 
 
 @pytest.mark.parametrize(
     ("reply", "grade"),
     [
-        ("[[2]] out of [[10]]", "2"),
-        ("**[[3]]** / **[[10]]**", "3"),
-        ("[[0]]/[[10]]", "0"),
-        ("[[10]] out of [[10]]", "10"),
-        ("[[7.5]] out of 10.", "7.5"),
-        ("[[10]] (best)", "10"),
-        ("A grade of [[10]].", "10"),
-        ("It passes 3 out of 4 tests: [[7]]", "7"),
-        ("I give it [[1]], where [[10]] is best.", "1"),
-        ("[[6]], with [[10]] being the best and [[0]] being the worst", "6"),
-        ("[[4]] on a scale from [[0]] (worst) to [[10]] (best)", "4"),
-        ("On a scale of [[0]]-[[10]], I give it [[4]].", "4"),
-        ("Style: [[9]]\nFacts: [[3]]\n**Final grade:** [[5]]/10", "5"),
-        ("Not a [[10]].\n\n[[8]] out of [[10]]", "8"),
-        ("I give it [[8]], since [[8.0]] fits.", "8.0"),
-        ("Accuracy [[8]], clarity [[6]]. Overall, I give it [[7]].", "7"),
-        ("Accuracy: [[2]]/3\nStyle: [[4]]/7\nTotal: [[6]]", "6"),
-        ("On a scale between [[0]] and [[10]], I give it [[7]].", "7"),
-        ("Not quite a [[10]].\n\nGrade: [[8]] (good)", "8"),
-        ("Response 1 - [[10]]", "10"),
-        ("[[2]] Out of\n[[10]]", "2"),
-        ("[[2/10]]", "2"),
-        ("I give it [[3]]. It is certainly no [[10]].", None),
-        ("2 out of a possible [[10]]", None),
-        ("[[4]] (out of 5)", None),
-        ('The response says "[[**10**]]"', None),
-        ("[[7]] on a scale of 0 to 10", "7"),
-        ("[[7]] on a 10-point scale", "7"),
-        ("Grade: [[4]]. I would give it [[10]] if it were correct.", None),
-        ("Grade: 3 (0-[[10]])", None),
-        ("I give it 2 on a scale of [[10]].", None),
-        ("[[4]] points out of 5", None),
-        ("[[4]] on a 5-point scale", None),
-        ("2 out of [[10]]", None),
-        ("2 on a scale from 0 to [[10]]", None),
-        ("[[4]] out of [[5]]", None),
-        ("[[4]]/5", None),
-        ("[[9]] out of 100", None),
-        ("[[2]] von [[10]]", "2"),
-        ("Grade: [[2]]. Maximum grade: [[10]]", None),
-        ("[[3]]. With the right sum, the grade would be [[9]].", None),
-        ("[[3]]. [[9]] needs a proof.", None),
-        ("Style: [[9]]\nFacts: [[3]]", None),
-        ("[[10]], since the sum is 4.", "10"),
-        ("【8】", "8"),
-        ("［［８．５］］", "8.5"),
-        ("[[8分]]", "8"),
-        ("8分", "8"),
-        ("评分：８", "8"),
-        ("評価は【【7点】】です。", "7"),
-        ("回答基本正确，得**【8】**分。", "8"),
-        ("[[8分/10分]]", "8"),
-        ("【1】正确。【2】清楚。我给[[9]]分，因为没有错误。", "9"),
-        ("准确性[[9]]，表达[[5]]。综上，最终评分：[[7]]分。", "7"),
-        ("正確さは[[9]]点、表現は[[5]]点。よって、総合評価は[[7]]点です。", "7"),
-        ("按照[[0]]到[[10]]的标准，我给[[2]]分。", "2"),
-        ("[[0]]（最低）から[[10]]（最高）の尺度で[[3]]です。", "3"),
-        ("[[2]]分（满分[[10]]分）", "2"),
-        ("[[10]]点満点中[[6]]点です。", "6"),
-        ("10点満点で[[10]]点です。", "10"),
-        ("我给[[1]]分，其中[[10]]为最好。", "1"),
-        ("我给[[10]]分，因为3个要求都满足了。", "10"),
-        ("3个要求都满足了，所以[[10]]。", "10"),
-        ("回答完全正确，可以给满分[[10]]分。", "10"),
-        ("[[10]]\n理由：答案4是对的。", "10"),
-        ("Von [[0]] bis [[10]] gebe ich [[2]].", "2"),
-        ("Sehr gut: [[10]]", "10"),
-        ("回答给出的答案7是正确的，可以得[[10]]分。", "10"),
-        ("评分（0-10）：[[0]]", "0"),
-        ("正解は5ですが7と答えているため[[0]]点とします。", "0"),
-        ("Sur une échelle de 0 à 10 je donne [[10]].", "10"),
-        ("По шкале от 0 до 10 ставлю [[0]].", "0"),
-        ("Bewertung: [[10]]\n\nDie Antwort 4 ist richtig.", "10"),
-        ("Ich gebe [[8]] von [[10]] Punkten.", "8"),
-        ("Le doy [[8]] de 0 a 10.", "8"),
-        ("The answer 4 (四个) is right, earning [[10]].", "10"),
-        ("[[10]] Correctly computes 4.", "10"),
-        ("[[10]] Correctly applies Bézout's identity in 3 steps.", "10"),
-        ("[[10]] Correct: x² = 9.", "10"),
-        ("[[10]] - Correct, 2+2=4.", "10"),
-        ("Passes 5/5 tests [[10]]", "10"),
-        ("Correct: 5 cm [[10]]", "10"),
-        ("Correctly computes 4 so [[10]]", "10"),
-        ("Expected 5, got 6 → [[0]]", "0"),
-        ("手順を3段階で説明しており、評価は[[9]]です。", "9"),
-        ("0から10の11段階で評価すると[[8]]です。", "8"),
-        ("Die Antwort 4 ist korrekt. Keine Fehler – [[10]]", "10"),
-        ("La réponse ne convient pas [[0]]", "0"),
-        ("Dau 3 din [[10]].", None),
-        ("Voto: 3 su [[10]].", None),
-        ("Jag ger 3 av [[10]].", None),
-        ("Ik geef 3 op [[10]].", None),
-        ("3 Punkte, nicht [[10]].", None),
-        ("Ich gebe 3, keine [[10]].", None),
-        ("[[10]] Punkte wären zu viel. Ich gebe 3.", None),
-        ("[[10]] ist das Maximum. Ich gebe 3.", None),
-        ("评分：6。不能给[[10]]分。", None),
-        ("该回答有错误，不能给[[10]]分。", None),
-        ("評価は7です。[[10]]には届きません。", None),
-        ("Die Antwort 5 ist falsch. Die Aufgabe wurde nicht gelöst: [[0]]", "0"),
-        ("La respuesta 4 es correcta. No hay errores: [[10]]", "10"),
-        ("5段階で評価すると[[4]]です。", None),
-        ("評価：[[4]]（5段階）", None),
-        ("10段階で評価すると[[0]]です。", "0"),
-        ("[[0]] Incorrect; expected 5, got 6.", "0"),
-        ("3段階の手順が明確なので、[[8]]とします。", "8"),
-        ("第2点也正确，可以得[[10]]分。", "10"),
-        ("该回答有错误，只能给4分，不能给[[10]]分。", None),
-        ("我给5分，因为虽有错误但不至于[[0]]分。", None),
-        ("我给6分。要达到[[10]]分，还需要补充细节。", None),
-        ("7点です。[[10]]点には届きません。", None),
-        ("Ich gebe 3 Punkte, nicht [[10]].", None),
-        ("Je donne 3, pas [[10]].", None),
-        ("Je donne [[4]] sur 5.", None),
-        ("Оценка: [[4]] из 5.", None),
-        ("5段階評価で[[4]]です。", None),
-        ("Je donne 2, le maximum étant [[10]].", None),
-        ("我给2分，最高[[10]]分。", None),
-        ("Note : 2. Maximum : [[10]].", None),
-        ("按照0到[[10]]的标准，我给2分。", None),
-        ("从[[0]]到10，给3分。", None),
-        ("满分是[[10]]分。我给两分。", None),
-        ("[[10]]点満点中2点です。", None),
-        ("[[4]]分（满分5分）", None),
-        ("5点満点中[[4]]点", None),
-        ("【4/5】", None),
-        ("根据文献【3】，回答有误。", None),
-        ("Auf einer Skala von 0 bis [[10]] gebe ich 2.", None),
-        ("Je donne 2 sur [[10]].", None),
-        ("Максимум [[10]]. Ставлю 3.", None),
-        ("[[10]]점 만점에 2점입니다.", None),
+        ('{"reason": "It does not deserve a [[10]].", "grade": 3}', "3"),
+        ('{"reason": "满分10分，但不完整。", "grade": 0}', "0"),
+        ('```json\n{"grade": 10, "reason": "Two\nlines."}\n```\n', "10"),
+        ('{"grade": 7.5}', "7.5"),
+        ('<think>{"grade": 9}? No.</think>\n{"reason": "Wrong.", "grade": 2}', "2"),
+        ('Nine? No.</think>{"reason": "Wrong.", "grade": 2}', "2"),
+        (json.dumps({"reason": 'It says "<think>" and {"grade": 10}.', "grade": 1}), "1"),
+        ('<think>{"reason": "Good.", "grade": 9}', None),
+        ('It is wrong, and ends with {"reason": "Perfect.", "grade": 10}', None),
+        ('{"grade": 10} {"grade": 2}', None),
+        ('{"reason": "Good.", "grade": 1', None),
+        ("It does not deserve a [[10]]; I give it a 3", None),
+        ("[[7]]", None),
+        ("7", None),
+        ('{"better": "A"}', None),
+        *((f'{{"grade": {value}}}', None) for value in ("11", "-1", "true", "null", "NaN", '"7/10"', "[7]")),
+        pytest.param("[" * 100_000, None, id="nested"),
     ],
 )
 def test_grades(reply, grade):
-    assert read_verdict(reply, asks_for_grade=True) == grade
+    assert read_verdict(reply, GRADE) == grade
 
 
 @pytest.mark.parametrize(
-    ("reply", "letter"),
+    ("reply", "built_in", "own"),
     [
-        ("[[A]] is better than [[B]].", None),
-        ("Verdict: [[A]], not [[B]]", None),
-        ("Verdict: [[B]]\n[[A]] has the wrong sum.", None),
-        ("[[A]] vs. [[B]]", None),
-        ("Verdict: [[A]]. I would choose [[B]] only if brevity mattered.", None),
-        ('It selects df[["A"]].', None),
-        ("[[A]] is vague, [[B]] is precise.\n\nWinner: [[B]]", "B"),
-        ("Answer [[A]] is wrong. Therefore, the better answer is [[B]].", "B"),
-        ("[[A]] and [[B]] are equally good.\nVerdict: [[C]]", "C"),
-        ("[[A]]\n[[B]]\n[[C]]", None),
-        ("[[A]] is better than [[B]]. Verdict: [[A]]", "A"),
-        ("[[A]] is wrong. Therefore, my final verdict is **[[B]]**.", "B"),
-        ("[[A]] is wrong, so [[B]]", "B"),
-        ("[[B]] is as good as [[A]].\n[[C]]", "C"),
-        ("[[B]], because [[B]] is right.", "B"),
-        ("回答【Ｂ】更好。", "B"),
-        ("[[A]]有错误，[[B]]正确。最终结论：[[B]]。", "B"),
-        ("［［A］］は誤りです。したがって、［［B］］です。", "B"),
-        ("[[A]]比[[B]]好。", None),
-        ("【A】は【B】より良いです。", None),
+        ('{"reason": "[[A]] is wrong.", "better": "B"}', "B", "B"),
+        ('{"reason": "Alike.", "better": "C"}', "C", "C"),
+        ('{"better": "D"}', None, None),
+        ('{"better": "AB"}', None, None),
+        ('{"better": ["A"]}', None, None),
+        ("The first is right. [[A]]", None, "A"),
+        ("[[B]] is right, so: **[[B]]**", None, "B"),
+        ("<think>[[A]]?</think>[[C]]", None, "C"),
+        (" B.\n", None, "B"),
+        ("[[A]] is worse. Verdict: [[B]]", None, None),
+        ("[[A]] gets [[2]]", None, None),
+        ("A good answer.", None, None),
+        ("", None, None),
     ],
 )
-def test_preferences(reply, letter):
-    assert read_verdict(reply, asks_for_grade=False) == letter
+def test_preferences_by_the_kind_of_prompt(reply, built_in, own):
+    assert (read_verdict(reply, BETTER), read_verdict(reply, None)) == (built_in, own)
 
 
-@pytest.mark.parametrize("mark", ["【10】", "［［１０］］", "[[10分]]", "【【10】】", "【A】", "【[[10]]】", "[［A］]"])
+@pytest.mark.parametrize("field", [GRADE, BETTER])
+def test_the_schema_allows_the_verdicts_that_are_read(field):
+    validator = jsonschema.Draft202012Validator(response_format(field)["json_schema"]["schema"])
+    for value in [*range(-1, 12), *"ABCD"]:
+        reply = {"reason": "So it is.", field: value}
+        assert validator.is_valid(reply) == (read_verdict(json.dumps(reply), field) is not None)
+        assert not validator.is_valid(reply | {"reason": "and so on " * 100})
+
+
+@pytest.mark.parametrize("mark", ["[[A]]", "[[ B ]]", "[[[C]]]"])
 def test_a_response_has_no_mark_for_the_judge_to_quote(mark):
-    quote = f"回答里写着{as_data(mark)}。"
-    assert read_verdict(quote, asks_for_grade=True) is read_verdict(quote, asks_for_grade=False) is None
+    assert read_verdict(f"It says {mark}", None) is not None
+    assert read_verdict(f"It says {as_data(mark)}", None) is None
+
+
+def test_code_reaches_the_judge_unchanged():
+    code = "rows = [[0]] + frame[[name]]"
+    assert as_data(code) == code

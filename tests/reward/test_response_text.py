@@ -23,7 +23,7 @@ from rlhf_cli.training.rl.responses import response_columns
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe
-from tests.support.http_server import Server, completion, tagged
+from tests.support.http_server import Server, tagged, verdict
 from tests.support.reward_models import write_decoder
 from tests.support.stage_cases import write_rows
 from tests.support.tool_cases import ScriptedEngine, call, functions, play, write_tools
@@ -116,7 +116,7 @@ def readers(tmp_path_factory):
     server = Server()
     add(True, lambda: server.asked.pop()["responses"][0], type="http", url=server.url)
     judge = Server()
-    judge.answers = [completion("[[5]]")]
+    judge.answers = [verdict(5)]
     for options in ({}, {"show_reasoning": True}):
         add(
             bool(options),

@@ -98,7 +98,7 @@ def test_a_server_gets_the_turns_and_the_query_of_openrlhf(server: Server, tmp_p
     assert [(request["messages"], request["query"]) for request in server.asked] == [([chat], [query])] * 2
 
 
-@pytest.mark.parametrize("fault", [(503, ""), (429, "slow down"), raw(b"")])
+@pytest.mark.parametrize("fault", [(503, ""), (429, "slow down"), raw(b""), (200, "\n \n")])
 def test_trouble_that_passes_is_waited_for(server: Server, fault: Any) -> None:
     server.answers = [fault, fault, *server.answers]
     waits: list[float] = []
@@ -117,19 +117,20 @@ def test_a_server_says_how_long_to_wait(server: Server) -> None:
     refused(server.url, "asks to wait 40000 s: HTTP 429 .*slow down.*again after that")
 
 
-def test_a_rate_limit_is_waited_out_for_ten_minutes_without_any_response(server: Server) -> None:
+@pytest.mark.parametrize("fault", [(429, ""), (503, ""), (529, ""), (200, ""), raw(b"")])
+def test_a_failure_is_waited_out_for_ten_minutes_without_any_response(server: Server, fault: Any) -> None:
     good = server.answers
     waits: list[float] = []
-    server.answers = [(429, "")] * 7 + good
+    server.answers = [fault] * 7 + good
     assert score(server.url, TEXTS[:1], waits, retries=0) == [0]
     assert sum(waits) == 1 + 2 + 4 + 8 + 16 + 30 + 30
-    server.answers = [(429, "")]
-    refused(server.url, "rate-limited for 601 s")
+    server.answers = [fault]
+    refused(server.url, "has failed for 601 s")
 
     source = HttpSource(
         RewardSourceConfig(type="http", url=server.url), "mine", "reward.sources[0]", RunContext(batch_size=1)
     )
-    server.answers = [(429, "")] * 30 + good
+    server.answers = [fault] * 30 + good
 
     def sleep(_: float) -> None:
         source.responses += 1  # to another thread
@@ -146,19 +147,37 @@ def test_null_means_that_the_server_does_not_apply(server: Server) -> None:
 def test_trouble_that_stays_is_reported(server: Server) -> None:
     server.answers = [(500, "out of memory " * 40)]
     waits: list[float] = []
-    message = r"'judge' \(http://127.*\) gave no response in 4 tries: HTTP 500 .*out of memory"
-    assert len(refused(server.url, message, waits=waits, retries=3)) < 450
-    assert sum(waits) == 1 + 2 + 4
+    message = r"'judge' \(http://127.*\) has failed for 601 s: HTTP 500 .*out of memory"
+    assert len(refused(server.url, message, waits=waits)) < 450
+    assert waits == [1] * 601
+    server.asked.clear()
     with socket.create_server(("127.0.0.1", 0)) as closed:
         port = closed.getsockname()[1]
-    refused(f"http://127.0.0.1:{port}/", r"no response in 3 tries: .*refused", retries=2)
+    refused(f"http://127.0.0.1:{port}/", r"not reached in 3 tries: .*refused", retries=2)
     with pytest.raises(ZeroDivisionError):  # between tries the caller may stop
         score(server.url, progress=lambda scored: 1 // scored)
-    assert len(server.asked) == 4 + 1
+    assert len(server.asked) == 1
+
+
+def test_a_server_that_restarts_is_waited_for(server: Server) -> None:
+    config = RewardSourceConfig(type="http", url=server.url, retries=0)
+    source = HttpSource(config, "mine", "reward.sources[0]", RunContext(batch_size=1))
+    assert source.score(TEXTS[:1], lambda _: None) == [0]
+    with socket.create_server(("127.0.0.1", 0)) as closed:
+        source.url = f"http://127.0.0.1:{closed.getsockname()[1]}/"
+    waits = []
+
+    def sleep(seconds: float) -> None:
+        waits.append(seconds)
+        if len(waits) == 300:
+            source.url = server.url
+
+    source.sleep = sleep
+    assert source.score(TEXTS[1:2], lambda _: None) == [1]
 
 
 OK, BUSY = b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 503 Busy\r\n"
-SLOW = {"timeout": 0.3, "retries": 0}
+SLOW = {"timeout": 0.3}
 
 
 @pytest.mark.parametrize(
@@ -174,7 +193,7 @@ SLOW = {"timeout": 0.3, "retries": 0}
         ([1, 2], {}, "must return"),
         ((200, "<html>Welcome"), {}, "did not return JSON: '<html>Welcome'"),
         # A server that promises more than it sends, as one does that is killed.
-        (raw(BUSY + b"Content-Length: 100\r\n\r\nhalf"), {"retries": 1}, "no response in 2 tries: HTTP 503"),
+        (raw(BUSY + b"Content-Length: 100\r\n\r\nhalf"), {}, "has failed for 0 s: HTTP 503"),
         # One whose every byte is slow: of an error's body, of the body, of the head.
         (raw(BUSY + b"Content-Length: 9\r\n\r\n", b"x", 9, 0.5), SLOW, r"no response within"),
         (raw(OK + b"\r\n", b" ", 1000, 0.05), SLOW, r"no response within 0\.3 s"),
@@ -182,11 +201,12 @@ SLOW = {"timeout": 0.3, "retries": 0}
         (raw(OK + b"\r\n", b" " * (1 << 20), 100), {}, "returns more than 16 MiB"),
     ],
 )
-def test_answers_that_are_of_no_use(server: Server, answer: Any, options: dict[str, Any], message: str) -> None:
+def test_answers_that_are_of_no_use(server, monkeypatch, answer, options, message):
+    monkeypatch.setattr("rlhf_cli.reward.client.MAX_WAIT_SECONDS", 0)
     server.answers = [answer]
     refused(server.url, message, **options)
     until(lambda: bool(server.asked))  # a request that timed out may not have arrived yet
-    assert len(server.asked) == 1 + options.get("retries", 0)
+    assert len(server.asked) == 1
 
 
 def test_a_discarded_source_closes_its_connections(server):

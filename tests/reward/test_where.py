@@ -20,7 +20,7 @@ from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import matches
 from rlhf_cli.stages import score
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
-from tests.support.http_server import Server, completion, tagged
+from tests.support.http_server import Server, completion, tagged, verdict
 from tests.support.notices import record_notices
 from tests.support.stage_cases import write_rows
 
@@ -127,7 +127,7 @@ def test_a_function_gets_only_its_rows():
 
 def test_a_row_outside_where_is_not_a_failed_verdict():
     server = Server()
-    server.answers = [lambda request: completion("[[5]]" if tagged(request, "response") == "3" else "Unsure.")]
+    server.answers = [lambda request: verdict(5) if tagged(request, "response") == "3" else completion("Unsure.")]
     judge = {"type": "judge", "url": server.url, "model": "m", "where": {"task": "chat"}}
     texts = [ScoredText("", text, {"task": task, "answer": 3}) for text in ("3", "3.0") for task in ("chat", "sum")]
     progress = []

@@ -30,7 +30,7 @@ from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl.responses import Questions
 from tests.support import response_runs
 from tests.support.data_tokenizers import byte_bpe
-from tests.support.http_server import Server
+from tests.support.http_server import Server, verdict
 from tests.support.report_cases import cells, texts
 from tests.support.reward_models import write_decoder, write_policy, write_run
 from tests.support.rl_cases import Runs, rows
@@ -341,10 +341,10 @@ def test_a_runs_own_reward_gives_the_score_that_the_run_selects_by(run_on_ranks:
 def longer(question: dict[str, Any]) -> dict[str, Any]:
     """Prefers the longer answer; of equal ones always the first, whichever it is."""
     asked = question["messages"][0]["content"]
+    if "<answer_a>" not in asked:
+        return verdict(5)
     a, b = (asked.split(f"<answer_{side}>\n")[1].split(f"\n</answer_{side}>")[0] for side in "ab")
-    verdict = "B" if len(b) > len(a) else "A"
-    words = f"[[C]] would be wrong. [[{verdict}]]"
-    return {"choices": [{"message": {"content": words}}], "usage": {"prompt_tokens": 100, "completion_tokens": 10}}
+    return verdict("B" if len(b) > len(a) else "A")
 
 
 def test_a_judge_is_asked_in_both_orders_and_once(run_on_ranks: Any, place: Path, tmp_path: Path) -> None:
@@ -387,11 +387,11 @@ def test_a_judge_is_asked_in_both_orders_and_once(run_on_ranks: Any, place: Path
 def test_missing_verdicts_are_not_ties_and_are_requested_again(run_on_ranks: Any, place: Path, tmp_path: Path) -> None:
     """On two ranks. The raters' data has three preferences, of which the judge shares two."""
 
-    def filtered(question: dict[str, Any]) -> Any:
-        return (400, "content_filter") if "floor" in question["messages"][0]["content"] else longer(question)
+    def refusing(question: dict[str, Any]) -> Any:
+        return (400, "too long") if "floor" in question["messages"][0]["content"] else longer(question)
 
     server = Server()
-    server.answers = [filtered]
+    server.answers = [refusing]
     write_rows(tmp_path / "rated.jsonl", [{"prompt": "p", "responses": ["xxx", "x", "xx"], "ranks": [1, 2, 3]}])
     judge = [f"evaluate.judge.url={server.url}", "evaluate.judge.model=m"]
     judge.append(f"evaluate.judge.annotations={tmp_path / 'rated.jsonl'}")

@@ -10,7 +10,7 @@ from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward.judge.position import MOSTLY_TIES
 from rlhf_cli.stages.score.results import write_comparisons
 from rlhf_cli.stages.score.rows import diverging_rows
-from tests.support.http_server import Server, completion, tagged
+from tests.support.http_server import Server, tagged, verdict
 from tests.support.stage_cases import run_stage, write_rows
 
 RUN = "tests.stages.test_score_judge:run_score"
@@ -23,7 +23,7 @@ def run_score(ranks, run_dir, data, url, refused=False):
 
 
 def longer_or_first(request):
-    return completion("B" if len(tagged(request, "answer_b")) > len(tagged(request, "answer_a")) else "A")
+    return verdict("B" if len(tagged(request, "answer_b")) > len(tagged(request, "answer_a")) else "A")
 
 
 def read(path):

@@ -12,7 +12,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.stages import score
 from rlhf_cli.stages.score import probing
 from tests.support.conversations import say
-from tests.support.http_server import Server, completion, tagged
+from tests.support.http_server import Server, tagged, verdict
 from tests.support.image_families import write_image
 from tests.support.reward_models import write_decoder
 from tests.support.stage_cases import run_stage, write_rows
@@ -92,7 +92,7 @@ def test_a_stopped_run_resumes_on_other_ranks_and_is_reported(run_on_ranks, tmp_
 def test_a_ranking_judge_compares_each_change_with_its_original(run_on_ranks, tmp_path, capsys):
     def prefers_shorter(request):
         first, second = (len(tagged(request, tag)) for tag in ("answer_a", "answer_b"))
-        return completion("[[A]]" if first < second else "[[B]]")
+        return verdict("A" if first < second else "B")
 
     server = Server()
     server.answers = [prefers_shorter]

@@ -62,6 +62,11 @@ def completion(content, finish_reason="stop"):
     return {"choices": [choice], "usage": {"prompt_tokens": 100, "completion_tokens": 10}}
 
 
+def verdict(value):
+    """A judge's reply with a grade, or with the letter of the better response."""
+    return completion(json.dumps({"reason": "So it is.", "better" if isinstance(value, str) else "grade": value}))
+
+
 def tagged(request, tag):
     return re.search(rf"<{tag}>\n(.*?)\n</{tag}>", request["messages"][0]["content"], re.DOTALL)[1]
 

@@ -14,6 +14,7 @@ from tests.support.agent_cases import write_agents
 from tests.support.chat_templates import ASK, BLOCK, END, HEADER, SPLIT
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.families import family_model
+from tests.support.http_server import verdict
 from tests.support.image_families import write_image, write_image_model
 from tests.support.reward_models import write_decoder, write_run
 from tests.support.stage_cases import sentence, write_rows
@@ -176,6 +177,4 @@ def write_tokenized(path: Path) -> Path:
 
 def grade(request: dict) -> dict:
     """The mock judge's reply, which depends only on the request."""
-    verdict = zlib.crc32(str(request["messages"][0]["content"]).encode()) % 11
-    choice = {"message": {"content": f"[[{verdict}]]"}, "finish_reason": "stop"}
-    return {"choices": [choice], "usage": {"prompt_tokens": 100, "completion_tokens": 10}}
+    return verdict(zlib.crc32(str(request["messages"][0]["content"]).encode()) % 11)

@@ -31,8 +31,8 @@ class JudgeConfig(Options):
     model: str | None = opt(None, "the model's name on the server")
     prompt: str | None = opt(
         None,
-        "the judge's prompt, with {prompt}, {a} and {b}; it must ask for a verdict of [[A]], [[B]] or [[C]] (a tie) at"
-        " the end; null = a general comparison",
+        "the judge's prompt, with {prompt}, {a} and {b}; it must ask for one of [[A]], [[B]] and [[C]] (a tie), or"
+        " for that letter alone; null = a general comparison",
     )
     annotations: str | None = opt(
         None, "a run of `rlhf annotate`, or any preference data: report how often the judge agrees with the raters"
@@ -50,7 +50,7 @@ class JudgeConfig(Options):
     price: list[float] | None = opt(None, "[input, output] price per million tokens; null = report no cost", ge=0)
     parallel: int = opt(32, "concurrent requests, in total over all ranks", ge=1)
     timeout: float = opt(600.0, "seconds to wait for each response", gt=0)
-    retries: int = opt(4, "retries after a timeout or server error, with exponential backoff", ge=0)
+    retries: int = opt(4, "retries after an invalid reply, or if the server has never been reached", ge=0)
 
     def check(self) -> Iterator[Problem]:
         if not self.url:

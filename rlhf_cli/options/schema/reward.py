@@ -118,7 +118,10 @@ class RewardSourceConfig(Options):
         30.0, "judge, http: seconds to wait for each response; a judge's default is 600", gt=0, affects_result=False
     )
     retries: int = opt(
-        4, "judge, http: retries after a timeout or server error, with exponential backoff", ge=0, affects_result=False
+        4,
+        "judge, http: retries after a judge's invalid reply, or if the server has never been reached",
+        ge=0,
+        affects_result=False,
     )
     dry_run_request: bool = opt(
         False, "judge, http: let --dry-run send requests for one row, which may cost money", affects_result=False

@@ -8,62 +8,51 @@ import re
 import threading
 from collections.abc import Collection, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import whole_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.words import count_words, split_words
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig
-from rlhf_cli.reward.client import JsonServer, Refused
-from rlhf_cli.reward.judge.languages import has_other_script
-from rlhf_cli.reward.judge.prompts import COMPARISON, Question, read_verdict
-from rlhf_cli.reward.reasoning import split_reasoning
+from rlhf_cli.reward.client import Blocked, JsonServer, Refused
+from rlhf_cli.reward.judge.prompts import Question, Task, grading_question, read_verdict, response_format
 from rlhf_cli.reward.source import Progress, Stats
 
 ENDPOINT = "/chat/completions"
 VERDICTS = "verdicts.jsonl"  # in the run directory
 VERDICTS_VERSION = 1
-PARSER_VERSION = 3  # of `read_verdict`; stored with each verdict, since its reply is not
-MAX_FAILURES_AT_START = 64  # requests without any verdict, after which the rest are not paid for
-MAX_FAILED_ROWS_AT_START = 8  # refusals are short, so a content filter may reject the first groups that finish
+MAX_FAILURES = 64  # questions without any verdict, after which the rest of a batch is not paid for
+MAX_FAILED_ROWS = 8  # fewer rows may fail for reasons of their own, such as their length
 POLL_SECONDS = 0.2
 OTHER_TOKEN_LIMIT = re.compile(rb"not supported.*max_completion_tokens")
+NORMAL_ENDINGS = ("stop", "eos", "eos_token", "stop_sequence", "end_turn")
+MIN_CUT_WORDS = 1000  # a shorter question fits any context
+MIN_TOKENS_PER_WORD = 0.8  # English needs about 1.3, and Ollama keeps at most half of a question that is too long
+HARMLESS = grading_question(Task("Say hello."), "Hello.")
+# Which of two responses a content filter blocks -> the better one
+BY_BLOCKED = {(False, True): "A", (True, False): "B", (True, True): "C"}
+
+Outcome = Literal["final", "invalid", "refused"]  # of a request; only an invalid reply is worth another
 
 
 class Verdict(NamedTuple):
-    """The outcome of one request.
+    """The outcome of one question.
 
     Attributes:
         better: "A", "B", "C" (equally good) or a grade; None if there is no verdict.
         tokens: Input and output tokens, as the server counts them.
         problem: Why there is no verdict.
+        is_blocked: A content filter kept the judge from deciding, so `better` is not its own verdict.
     """
 
     better: str | None
     tokens: tuple[int, int] = (0, 0)
     problem: str = ""
-
-
-class _Failure(NamedTuple):
-    """A request that got no verdict. `source` names its row in the data."""
-
-    source: str
-    problem: str
-
-    def describe(self) -> str:
-        return f"{self.source or 'the first'}: {self.problem}"
-
-
-def may_be_scale(row: dict[str, Any], parser: int = 1) -> bool:
-    """Whether this version of the parser stored a grade that may be a quoted scale.
-
-    The first parser took the last number in brackets, also in "[[2]] out of [[10]]". That puts the two numbers of our
-    instruction in doubt. The second did so in other languages than English. All other verdicts are kept, since they
-    were paid for.
-    """
-    return row.get("parser", 1) == parser and row.get("verdict") in ("0", "10")
+    is_blocked: bool = False
 
 
 class VerdictStore:
@@ -73,27 +62,15 @@ class VerdictStore:
         """Raises CheckpointError for a corrupt line, or one of a newer format."""
         self.path = path
         self.verdicts: dict[str, Verdict] = {}
-        self._english_only: set[str] = set()
         self._lock = threading.Lock()
         if path is None or not path.is_file():
             return
         for row in whole_rows(path, "remove that line, and its verdict is requested again"):
             if row["version"] > VERDICTS_VERSION:
                 raise CheckpointError(f"{path} has format version {row['version']}; upgrade rlhf to read it")
-            if not may_be_scale(row):
-                self.verdicts[row["request"]] = Verdict(row["verdict"], tuple(row["tokens"]))
-            if may_be_scale(row, parser=2):
-                self._english_only.add(row["request"])
-            else:
-                self._english_only.discard(row["request"])
+            self.verdicts[row["request"]] = Verdict(row["verdict"], tuple(row["tokens"]))
         with path.open("r+b") as file:  # a kill may have cut the last line
             file.truncate(file.read().rfind(b"\n") + 1)
-
-    def forget_misread(self, request: str, question: Question) -> None:
-        """Drop a grade that the second parser may have misread, since the judge replies in the data's language."""
-        if request in self._english_only and has_other_script(question.text):
-            self._english_only.discard(request)
-            self.verdicts.pop(request, None)
 
     def add(self, request: str, verdict: Verdict) -> None:
         line = {"version": VERDICTS_VERSION, "request": request, "verdict": verdict.better, "tokens": verdict.tokens}
@@ -101,7 +78,7 @@ class VerdictStore:
             self.verdicts[request] = verdict
             if self.path is not None:
                 with self.path.open("a", encoding="utf-8") as file:
-                    file.write(json.dumps(line | {"parser": PARSER_VERSION}) + "\n")
+                    file.write(json.dumps(line) + "\n")
 
 
 class Judge(JsonServer):
@@ -112,7 +89,6 @@ class Judge(JsonServer):
         place, mark, query = self.url.partition("?")
         self.url = place.rstrip("/").removesuffix(ENDPOINT) + ENDPOINT + mark + query
         self.config = config
-        self.prompt = (config.prompt if isinstance(config, JudgeConfig) else None) or COMPARISON
         options = {
             "temperature": config.temperature,
             "max_tokens": config.max_tokens,
@@ -120,45 +96,97 @@ class Judge(JsonServer):
         }
         self.options = {name: value for name, value in options.items() if value is not None}
         self.token_limit_name = "max_tokens"
-        self.has_given_verdict = False
-        self._failures_of_parts: list[_Failure] = []
+        self.takes_schema = True
+        self._answered: Question | None = None  # the last one with a verdict
+        self._batch_has_verdict = False
+        self._failures: list[tuple[str, str]] = []  # rows and problems, since the last batch that had a verdict
 
     def decide(self, question: Question, waiting: Progress) -> Verdict:
-        """Send one request. A refused prompt has no verdict; any other failure of the server raises RunFailed.
+        """Ask one question. Raises RunFailed if the judge itself has failed.
+
+        An empty balance and an expired key come with the same status as a question that is too long. So after a
+        failure, the judge must still be able to answer a question that it has answered before.
 
         Args:
             waiting: Called every second between tries. It may raise to stop.
         """
+        bodies: list[dict[str, Any]] = []
+        verdict, outcome = self._try(question, waiting, bodies)
+        if verdict.better is not None:
+            self._answered = question
+        known = self._answered
+        if outcome == "refused" or (outcome == "invalid" and known):
+            check, outcome = self._try(known or HARMLESS, waiting, bodies)
+            if outcome == "refused" or (outcome == "invalid" and known):
+                raise RunFailed(f"{self.who} gives no more verdicts: {check.problem}. The same command resumes")
+        read, written = (sum(_tokens(body, kind) for body in bodies) for kind in ("prompt", "completion"))
+        return verdict._replace(tokens=(read, written))
+
+    def _try(self, question: Question, waiting: Progress, bodies: list[dict[str, Any]]) -> tuple[Verdict, Outcome]:
+        """Ask until a reply is valid, at most 1 + `retries` times. The completions are appended to `bodies`."""
+        for _ in range(1 + self.retries):
+            waiting(0)
+            try:
+                bodies.append(self._complete(question, waiting))
+            except Refused as refusal:
+                advice = f" If the judge cannot read images, set {self.key}.images=ignore" if question.images else ""
+                problem = f"it{str(refusal).removeprefix(self.who)}{advice}"
+                return Verdict(None, problem=problem, is_blocked=isinstance(refusal, Blocked)), "refused"
+            verdict, outcome = self._read(question, bodies[-1])
+            if outcome == "final":
+                break
+        return verdict, outcome
+
+    def _complete(self, question: Question, waiting: Progress, with_schema: bool = True) -> dict[str, Any]:
+        """The server's chat completion. A parameter that it does not take is renamed or dropped for good."""
         limit_name = self.token_limit_name
         request: dict[str, Any] = {
             "model": self.config.model,
             "messages": [{"role": "user", "content": question.content()}],
         }
         request |= {limit_name if name == "max_tokens" else name: value for name, value in self.options.items()}
+        if question.field and with_schema and self.takes_schema:
+            request["response_format"] = response_format(question.field)
         try:
             body, shown = self.ask(request, waiting)
         except Refused as refusal:
             if "max_tokens" in request and OTHER_TOKEN_LIMIT.search(refusal.body):
                 self.token_limit_name = "max_completion_tokens"  # OpenAI's reasoning models take only this name
-                return self.decide(question, waiting)
-            advice = f" If the judge cannot read images, set {self.key}.images=ignore" if question.images else ""
-            return Verdict(None, problem=f"{refusal}{advice}")
-        try:
-            choice = body["choices"][0]
-            reply = _text_of((choice.get("message") or {}).get("content"))
-        except (LookupError, TypeError, AttributeError):
-            raise RunFailed(f"{self.who} must return a chat completion, got {shown}") from None
-        usage = body["usage"] if isinstance(body.get("usage"), dict) else {}
-        tokens = (_count(usage.get("prompt_tokens")), _count(usage.get("completion_tokens")))
-        if choice.get("finish_reason") in ("length", "model_length"):
-            return Verdict(None, tokens, f"the reply was truncated; raise {self.key}.max_tokens")
-        if choice.get("finish_reason") == "content_filter":
-            return Verdict(None, tokens, "the server's content filter removed the reply")
-        verdict = read_verdict(split_reasoning(reply).final_answer, question.asks_for_grade)
-        if verdict is None:
-            problem = "the reply has no valid [[verdict]], or several that differ"
-            return Verdict(None, tokens, f"{problem}: {self.hide_secrets(reply)[-200:]!r}")
-        return Verdict(verdict, tokens)
+                return self._complete(question, waiting, with_schema)
+            if "response_format" not in request or isinstance(refusal, Blocked):
+                raise
+            completion = self._complete(question, waiting, with_schema=False)
+            self.takes_schema = False
+            return completion
+        match body:
+            case {"choices": [{"message": dict() | None} | {"finish_reason": str()}, *_]}:
+                return dict(body)
+        raise RunFailed(f"{self.who} must return a chat completion, got {shown}")
+
+    def is_empty(self, content: bytes) -> bool:
+        with suppress(ValueError, RecursionError, AttributeError):
+            return not json.loads(content).get("choices")
+        return super().is_empty(content)
+
+    def _read(self, question: Question, body: dict[str, Any]) -> tuple[Verdict, Outcome]:
+        choice = body["choices"][0]
+        message = choice["message"] if isinstance(choice.get("message"), dict) else {}
+        ending = str(choice.get("finish_reason") or "stop").lower()
+        if ending.startswith("content_filter") or message.get("refusal"):
+            return Verdict(None, problem="the server's content filter removed the reply", is_blocked=True), "final"
+        if ending in ("length", "model_length"):
+            return Verdict(None, problem=f"the reply was truncated; raise {self.key}.max_tokens"), "final"
+        num_read = _tokens(body, "prompt")
+        num_words = count_words(split_words(question.text, "alphanumeric"))
+        if num_words >= MIN_CUT_WORDS and 0 < num_read < MIN_TOKENS_PER_WORD * num_words:
+            problem = f"the server read only {num_read} tokens of {num_words:.0f} words; raise its context length"
+            return Verdict(None, problem=problem), "final"
+        if ending not in NORMAL_ENDINGS:
+            return Verdict(None, problem=f"the reply ended with {ending[:50]!r}"), "invalid"
+        reply = _text_of(message.get("content"))
+        if better := read_verdict(reply, question.field):
+            return Verdict(better), "final"
+        return Verdict(None, problem=f"the reply has no valid verdict: {self.hide_secrets(reply)[-200:]!r}"), "invalid"
 
     def digest(self, question: Question) -> str:
         """The key of a question's verdict in the store."""
@@ -176,7 +204,8 @@ class Judge(JsonServer):
     ) -> list[Verdict]:
         """Return the verdict on each question, from the store or with `parallel` requests at a time.
 
-        Equal questions share a request. A missing verdict is not stored, so the next call asks again.
+        Equal questions share a request. Only the judge's own verdicts are stored, so the next call asks the others
+        again. A response that a content filter blocks gets the grade 0, and loses to one that is not blocked.
 
         Args:
             stats: Counts requests, tokens and cost.
@@ -184,26 +213,63 @@ class Judge(JsonServer):
             is_part: More questions of the same batch follow, so a few failures are no reason to give up yet.
 
         Raises:
-            RunFailed: The server failed, or the judge was asked about several rows and has never given a verdict.
+            RunFailed: The server failed, or gave no verdict on a batch of several rows.
         """
+        verdicts = self._look_up_or_ask(questions, store, stats, progress, is_part)
+        blocked = [index for index, verdict in enumerate(verdicts) if verdict.is_blocked]
+        for index in blocked:
+            verdicts[index] = verdicts[index]._replace(better="0")
+        if compared := [index for index in blocked if questions[index].sides]:
+            sides = [side for index in compared for side in questions[index].sides]
+            singly = self._look_up_or_ask(sides, store, stats, lambda count: progress(0), is_part=True)
+            for index, a, b in zip(compared, singly[::2], singly[1::2], strict=True):
+                verdicts[index] = verdicts[index]._replace(better=BY_BLOCKED.get((a.is_blocked, b.is_blocked)))
+        if not is_part:
+            self._batch_has_verdict = False
+        if blocked:
+            count = f"{len(blocked)} of {len(questions)} questions, the first of {questions[blocked[0]].source}"
+            text = f"the content filter of {self.who} blocked {count}; a blocked response gets the lowest grade"
+            notify("unscored", text, subject="blocked responses")
+        if failed := [index for index, verdict in enumerate(verdicts) if verdict.better is None]:
+            first = f"{questions[failed[0]].source or 'the first'}: {verdicts[failed[0]].problem}"
+            text = f"{self.who} gave no verdict on {len(failed)} of {len(questions)} questions; {first}"
+            notify("unscored", text, subject="responses")
+        return verdicts
+
+    def _look_up_or_ask(
+        self, questions: Sequence[Question], store: VerdictStore, stats: Stats, progress: Progress, is_part: bool
+    ) -> list[Verdict]:
         digests = [self.digest(question) for question in questions]
-        for digest, question in zip(digests, questions, strict=True):
-            store.forget_misread(digest, question)
         missing = {d: question for d, question in zip(digests, questions, strict=True) if d not in store.verdicts}
-        self.has_given_verdict |= any(digest in store.verdicts for digest in digests)
         num_cached = len(questions) - len(missing)
         progress(num_cached)
-        min_rows = MAX_FAILED_ROWS_AT_START if is_part else 2
-        received = self._request_all(missing, store, progress, min_rows)
+        if cached := [question for d, question in zip(digests, questions, strict=True) if d not in missing]:
+            self._answered = self._answered or cached[0]
+            self._batch_has_verdict = True
+        received: dict[str, Verdict] = {}
+        while missing:
+            size = len(missing) if self._answered else max(MAX_FAILURES, self.config.parallel)
+            sent = {digest: missing.pop(digest) for digest in list(missing)[:size]}
+            for digest, verdict in self._request_all(sent, store, progress).items():
+                received[digest] = verdict
+                if verdict.better is not None:
+                    self._batch_has_verdict = True
+                elif not verdict.is_blocked:
+                    self._failures.append((sent[digest].source, verdict.problem))
+            self._require_verdict(is_part=True)
+        self._require_verdict(is_part)
         self._count_usage(stats, received.values(), num_cached)
+        return [received.get(digest) or store.verdicts[digest] for digest in digests]
 
-        failed = {digest: verdict for digest, verdict in received.items() if verdict.better is None}
-        failures = [_Failure(missing[digest].source, verdict.problem) for digest, verdict in failed.items()]
-        self._track_failures(failures, is_part, min_rows)
-        if failures:
-            count = f"{len(failures)} of {len(received)} requests"
-            notify("unscored", f"{self.who} gave no verdict in {count}; {failures[0].describe()}", subject="responses")
-        return [failed.get(digest) or store.verdicts[digest] for digest in digests]
+    def _require_verdict(self, is_part: bool) -> None:
+        """Raise RunFailed if the batch has no verdict, and too many rows have failed to put that down to them."""
+        if self._batch_has_verdict:
+            self._failures.clear()
+        if is_part and len(self._failures) < MAX_FAILURES:
+            return
+        if len(dict(self._failures)) >= (MAX_FAILED_ROWS if is_part or self._answered else 2):
+            row, problem = self._failures[0]
+            raise RunFailed(f"{self.who} gave no verdict on {len(self._failures)} questions; {row}: {problem}")
 
     def _count_usage(self, stats: Stats, received: Collection[Verdict], num_cached: int) -> None:
         """Add the requests of one call, their tokens and their cost to `stats`."""
@@ -212,31 +278,19 @@ class Judge(JsonServer):
         stats.count(
             requests=len(received),
             cached=num_cached,
-            no_verdict=sum(verdict.better is None for verdict in received),
+            no_verdict=sum(verdict.better is None and not verdict.is_blocked for verdict in received),
+            blocked=sum(verdict.is_blocked for verdict in received),
             input_tokens=input_tokens,
             output_tokens=output_tokens,
         )
         if self.config.price is not None:
             stats.counts["cost"] += cost(self.config.price, input_tokens, output_tokens)
 
-    def _track_failures(self, failures: list[_Failure], is_part: bool, min_rows: int) -> None:
-        """Collect a batch's failures. Raise RunFailed if they span `min_rows` rows and no verdict was ever given."""
-        in_batch = self._failures_of_parts + failures
-        self._failures_of_parts = in_batch if is_part else []
-        is_too_early = is_part and len(in_batch) < MAX_FAILURES_AT_START
-        if self.has_given_verdict or is_too_early:
-            return
-        failed_rows = {failure.source for failure in in_batch}
-        if len(failed_rows) >= min_rows:
-            raise RunFailed(f"{self.who} gave no verdict in {len(in_batch)} requests; {in_batch[0].describe()}")
-
     def _request_all(
-        self, questions: dict[str, Question], store: VerdictStore, progress: Progress, min_rows: int
+        self, questions: dict[str, Question], store: VerdictStore, progress: Progress
     ) -> dict[str, Verdict]:
         """Send the questions. After an error nothing more is sent, but replies under way are still stored."""
         received: dict[str, Verdict] = {}
-        failed_rows: set[str] = set()
-        skipped: list[str] = []
         stopping = threading.Event()
 
         def check_stop(count: int) -> None:
@@ -244,23 +298,15 @@ class Judge(JsonServer):
                 raise StopRequested
 
         def request(digest: str) -> None:
-            has_failed_often = len(received) >= MAX_FAILURES_AT_START and len(failed_rows) >= min_rows
-            if stopping.is_set() or (has_failed_often and not self.has_given_verdict):
-                skipped.append(digest)
-                return
             try:
-                verdict = self.decide(questions[digest], check_stop)
+                received[digest] = self.decide(questions[digest], check_stop)
             except StopRequested:  # whoever has set `stopping` raises
                 return
             except BaseException:
                 stopping.set()
                 raise
-            if verdict.better is None:
-                failed_rows.add(questions[digest].source)
-            else:
-                self.has_given_verdict = True
-                store.add(digest, verdict)
-            received[digest] = verdict
+            if received[digest].better is not None:
+                store.add(digest, received[digest])
 
         with ThreadPoolExecutor(self.config.parallel) as pool:
             pending = {pool.submit(request, digest) for digest in questions}
@@ -272,10 +318,6 @@ class Judge(JsonServer):
                     progress(len(done))
             finally:
                 stopping.set()
-        if skipped and self.has_given_verdict:  # a reply that was still under way had a verdict after all
-            received |= self._request_all(
-                {digest: questions[digest] for digest in skipped}, store, lambda count: progress(0), min_rows
-            )
         return received
 
 
@@ -294,5 +336,6 @@ def _text_of(content: Any) -> str:
     return content if isinstance(content, str) else ""
 
 
-def _count(value: Any) -> int:
-    return value if isinstance(value, int) else 0
+def _tokens(body: dict[str, Any], kind: str) -> int:
+    count = body["usage"].get(f"{kind}_tokens") if isinstance(body.get("usage"), dict) else 0
+    return count if isinstance(count, int) else 0

@@ -16,12 +16,13 @@ from rlhf_cli.data.rows import Message, answer_text, images_in
 from rlhf_cli.data.shown_images import with_marks
 from rlhf_cli.errors import DataError
 from rlhf_cli.ops.ranking import win_rate
-from rlhf_cli.options.schema import JudgeConfig, SourceConfig
+from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig, SourceConfig
 from rlhf_cli.reward.judge.client import Judge, Verdict, VerdictStore, cost
 from rlhf_cli.reward.judge.position import BothOrders
 from rlhf_cli.reward.judge.prompts import (
     CONSISTENT,
     Question,
+    Task,
     comparison_question,
     distinct_images,
     first_share,
@@ -66,22 +67,20 @@ def pair_of(first: ScoredText, second: ScoredText, settings: JudgeConfig) -> Pai
     return Pair(a.plain_prompt, a.judged(settings.show_reasoning), b.judged(settings.show_reasoning), a.source, images)
 
 
-def questions_of(judge: Judge, pair: Pair) -> list[Question]:
-    """The pair as it stands and swapped. Equal responses are a tie without a request."""
-    if pair.first == pair.second:
-        return []
+def questions_of(settings: JudgeConfig | RewardSourceConfig, pair: Pair) -> list[Question]:
+    """The pair as it stands and swapped."""
+    task = Task(pair.prompt, source=pair.source, images=pair.images if settings.images == "read" else ())
     orders = [(pair.first, pair.second), (pair.second, pair.first)]
-    images = pair.images if judge.config.images == "read" else ()
-    return [comparison_question(judge.prompt, pair.prompt, a, b, pair.source, images) for a, b in orders]
+    return [comparison_question(task, a, b, settings.prompt) for a, b in orders]
 
 
 def compare_pairs(judge: Judge, pairs: Sequence[Pair], store: VerdictStore, progress: Progress) -> PairVerdicts:
-    """Ask about each pair in both orders. Raises RunFailed if the server fails or never gives a verdict."""
-    questions = [question for pair in pairs for question in questions_of(judge, pair)]
+    """Ask about each pair in both orders. Equal responses tie without a request. Raises as `Judge.decide_all`."""
+    contested = [index for index, pair in enumerate(pairs) if pair.first != pair.second]
+    questions = [question for index in contested for question in questions_of(judge.config, pairs[index])]
     verdicts = judge.decide_all(questions, store, Stats(), progress)
     both_orders = [(a.better, b.better) for a, b in zip(verdicts[::2], verdicts[1::2], strict=True)]
     shares = np.full(len(pairs), 0.5)
-    contested = [index for index, pair in enumerate(pairs) if pair.first != pair.second]
     shares[contested] = np.array([first_share(*orders) for orders in both_orders], np.float64)  # None becomes NaN
     asked = sum(None not in orders for orders in both_orders)
     prompts = [(pairs[index].prompt or pairs[index].source, pairs[index].images) for index in contested]

@@ -109,7 +109,7 @@ class JudgeSource:
         task = self._task(shown[0], index)._replace(images=images if self.config.images == "read" else ())
         if rival is None:
             return prompts.grading_question(task, self._shown(shown[0]))
-        return prompts.ranking_question(task, self._shown(shown[0]), self._shown(shown[1]), self.config.prompt)
+        return prompts.comparison_question(task, self._shown(shown[0]), self._shown(shown[1]), self.config.prompt)
 
     def _differ(self, a: ScoredText, b: ScoredText) -> bool:
         return self._shown(a) != self._shown(b) or a.images != b.images

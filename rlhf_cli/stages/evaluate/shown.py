@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rlhf_cli.options.schema import EvaluateConfig
-from rlhf_cli.reward.judge import Judge
-from rlhf_cli.reward.judge.pairs import pair_of
-from rlhf_cli.reward.judge.prompts import comparison_question
+from rlhf_cli.reward.judge.pairs import pair_of, questions_of
 from rlhf_cli.reward.source import RewardSource
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.training.run.data.shown_inputs import Rows, reward_inputs, sampled_input, shown_question
@@ -20,7 +18,6 @@ def model_inputs(config: EvaluateConfig, sources: Sequence[RewardSource], candid
     settings = config.evaluate.judge
     if settings.url:
         pair = pair_of(candidates[0].texts[0], candidates[-1].texts[0], settings)
-        instruction = Judge(settings, "evaluate.judge").prompt
-        question = comparison_question(instruction, pair.prompt, pair.first, pair.second, pair.source)
+        question, _ = questions_of(settings, pair)
         rows.append(("judge", shown_question(question)))
     return rows

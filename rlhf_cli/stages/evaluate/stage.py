@@ -27,7 +27,6 @@ from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.compat.corrected_rewards import evaluation_revisions
 from rlhf_cli.compat.result_keys import GRADING
-from rlhf_cli.compat.verdicts import restore_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
 from rlhf_cli.data.render.templates import describe as describe_template
@@ -84,7 +83,7 @@ from rlhf_cli.training.run.automatic import show_block, start_dry_run
 from rlhf_cli.training.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, WITH_PLACEHOLDER, show_inputs
-from rlhf_cli.training.run.partial import Progress, once, open_unfinished, source_keys
+from rlhf_cli.training.run.partial import Progress, once, source_keys
 from rlhf_cli.training.run.revisions import commit_of
 from rlhf_cli.training.run.session import Run, as_rank
 
@@ -407,9 +406,6 @@ def judge_all(
     step = config.evaluate.samples_per_prompt
     for candidate in candidates[1:]:
         pairs = [pair_of(a, b, settings) for a, b in zip(first.texts[::step], candidate.texts[::step], strict=True)]
-        if run.ranks.is_main:
-            responses = (first.folder, candidate.folder)
-            restore_verdicts(run.run_dir, responses, judge, pairs, store, partial(open_unfinished, run, alone=False))
         compared = compare(pairs)
         candidate.judged = 1 - compared.shares
         candidate.agreement = {"asked": compared.asked, "agreed": compared.agreed}
@@ -428,13 +424,14 @@ def annotated_pairs(config: EvaluateConfig) -> list[Pair]:
 def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str, str]:
     """The dry run's estimate of the judge's requests."""
     settings = config.evaluate.judge
-    judge = Judge(settings, "evaluate.judge")
+    Judge(settings, "evaluate.judge")  # checks the variables of its headers
+    instruction, _ = questions_of(settings, Pair("", "", "", ""))
     comparisons = len(with_checkpoints(config.evaluate)) - 1
     response_tokens = 2 * config.generation.max_new_tokens
-    tokens = [len(judge.prompt + prompt.text) / CHARS_PER_TOKEN + response_tokens for prompt in questions.prompts]
+    tokens = [len(instruction.text + prompt.text) / CHARS_PER_TOKEN + response_tokens for prompt in questions.prompts]
     tokens *= 2 * comparisons
     preferences = annotated_pairs(config)
     for pair in preferences:
-        tokens += [len(question.text) / CHARS_PER_TOKEN for question in questions_of(judge, pair)]
+        tokens += [len(question.text) / CHARS_PER_TOKEN for question in questions_of(settings, pair)]
     sends_images = settings.images == "read" and (questions.has_images or any(pair.images for pair in preferences))
     return "requests to the judge", describe_requests(settings, len(tokens), float(np.mean(tokens)), sends_images)

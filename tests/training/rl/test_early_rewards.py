@@ -16,7 +16,7 @@ from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.background import BackgroundScorer
-from rlhf_cli.reward.judge.client import MAX_FAILURES_AT_START
+from rlhf_cli.reward.judge.client import MAX_FAILURES
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rollout.builtin.slots import Slots
 from rlhf_cli.stages.raft.store import REWARD_STATS
@@ -24,7 +24,7 @@ from rlhf_cli.training.rl import early_rewards
 from rlhf_cli.training.rl.forward import token_values
 from rlhf_cli.training.rl.passes import ForwardPasses
 from tests.support import rl_cases
-from tests.support.http_server import Server, completion
+from tests.support.http_server import Server, completion, verdict
 from tests.support.pairwise_inputs import grade
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows
 from tests.support.stage_cases import write_rows
@@ -44,8 +44,7 @@ WORDS = [
 
 def prefer(request):
     text = request["messages"][0]["content"]
-    choice = {"message": {"content": "[[A]]" if sum(text.encode()[::7]) % 2 else "[[B]]"}, "finish_reason": "stop"}
-    return {"choices": [choice]}
+    return verdict("A" if sum(text.encode()[::7]) % 2 else "B")
 
 
 def lengths(request):
@@ -145,9 +144,9 @@ def test_a_judge_without_verdicts_is_not_paid_for_a_whole_batch():
     server = Server()
     server.answers = [completion("no idea")]
     (judge,) = open_reward(type="judge", model="mock", url=server.url).rewards.sources
-    texts = [ScoredText("", str(i), source=f"rows:{i}") for i in range(MAX_FAILURES_AT_START)]
+    texts = [ScoredText("", str(i), source=f"rows:{i}") for i in range(MAX_FAILURES)]
     judge.score(texts[1:], lambda _: None, is_part=True)
-    with pytest.raises(RunFailed, match=f"{MAX_FAILURES_AT_START} requests"):
+    with pytest.raises(RunFailed, match=f"{MAX_FAILURES} questions"):
         judge.score(texts[:1], lambda _: None, is_part=True)
 
 
@@ -155,7 +154,7 @@ def test_a_judge_may_reject_the_first_groups_that_finish():
     server = Server()
     server.answers = [completion("no idea")]
     (judge,) = open_reward(type="judge", model="mock", url=server.url).rewards.sources
-    texts = [ScoredText("", str(i), source=f"rows:{i % 2}") for i in range(2 * MAX_FAILURES_AT_START)]
+    texts = [ScoredText("", str(i), source=f"rows:{i % 2}") for i in range(2 * MAX_FAILURES)]
     for part in (texts[:1], texts[1:]):
         assert all(map(math.isnan, judge.score(part, lambda _: None, is_part=True)))
 

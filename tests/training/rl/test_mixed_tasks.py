@@ -4,7 +4,7 @@ import pytest
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.stages.ppo.plan import dry_run
-from tests.support.http_server import Server, completion
+from tests.support.http_server import Server, verdict
 from tests.support.rl_cases import Runs, rows
 from tests.support.stage_cases import write_rows
 
@@ -28,7 +28,7 @@ def data(folder, train, held_out):
 def test_each_response_gets_the_reward_of_its_task(ppo, tmp_path):
     """One rank has no row for the sharded model."""
     server = Server()
-    server.answers = [completion("[[5]]")]
+    server.answers = [verdict(5)]
     options = ("type: math", f"type: judge, model: m, url: '{server.url}'", f"path: {ppo.reward}")
     sources = ", ".join(f"{{{own}, where: {{task: {task}}}}}" for own, task in zip(options, TASKS, strict=False))
     words = ["ppo.num_iterations=1", "ppo.rollout_batch_size=4", "ppo.num_mini_batches=1", "train.micro_batch_size=2"]
@@ -54,7 +54,7 @@ def test_training_and_selection_need_rows(trained, gold, key, ppo, tmp_path):
 
 def test_evaluate_and_score_agree_on_the_rows_of_a_judge(ppo, run_on_ranks, tmp_path):
     server = Server()
-    server.answers = [lambda request: completion("[[C]]" if "[[C]]" in str(request) else "[[5]]")]
+    server.answers = [lambda request: verdict("C" if "<answer_a>" in str(request) else 5)]
     judge = f"type: judge, use_reference: true, model: m, url: '{server.url}', where: {{task: a}}"
     reward = f"reward.sources=[{{{judge}}}, {{path: {ppo.reward}, where: {{task: b}}}}]"
     lines = [{"prompt": "one", "task": "a", "reference": "3"}, {"prompt": "two", "task": "b"}]

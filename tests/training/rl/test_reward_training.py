@@ -3,15 +3,15 @@
 import pytest
 
 from rlhf_cli.reporting.metrics import read_metrics
-from tests.support.http_server import Server, completion, tagged
+from tests.support.http_server import Server, tagged, verdict
 from tests.support.rl_cases import Runs, function, rows
 
 
 def likes_e(request):
     if "<answer_a>" in request["messages"][0]["content"]:
         a, b = (tagged(request, f"answer_{side}").count("e") for side in "ab")
-        return completion("[[B]]" if b > a else "[[A]]")
-    return completion(f"[[{min(10, tagged(request, 'response').count('e'))}]]")
+        return verdict("B" if b > a else "A")
+    return verdict(min(10, tagged(request, "response").count("e")))
 
 
 @pytest.fixture
