@@ -81,7 +81,7 @@ def short_names(paths: Sequence[Path]) -> list[str]:
 def comparison(evaluation: Mapping[str, Any], caption: str) -> Table:
     """Tabulate evaluation.json with a column for each policy, or with a row for each if they are many."""
     policies = evaluation["policies"]
-    rows = [*_measure_rows(evaluation), *_judge_rows(evaluation)]
+    rows = [*_measure_rows(evaluation), *_judge_rows(evaluation), *_unscored_rows(evaluation, JUDGE, "the judge")]
     names = short_names([Path(name) for name in policies])
     if len(names) <= SIDE_BY_SIDE:
         return Table(caption, ["", *names], rows)
@@ -113,6 +113,7 @@ def _measure_rows(evaluation: Mapping[str, Any]) -> list[list[Cell]]:
             rows.append([f"gain in {name}", *gains])
         if evaluation["win_rates"]:
             rows.append([f"wins by {name}", *map(share, _win_rates(evaluation, measure))])
+        rows += _unscored_rows(evaluation, measure, name)
         num_reward_rows = len(rows)
     if any(fractions := [truncated(metrics.get("ended")) for metrics in by_policy]):
         rows.insert(num_reward_rows, ["truncated", *fractions])
@@ -125,6 +126,13 @@ def _judge_rows(evaluation: Mapping[str, Any]) -> list[list[Cell]]:
     rates = _win_rates(evaluation, JUDGE)
     agreed = [f"{rate['agreed']}\u00a0of\u00a0{rate['asked']}" if "asked" in rate else None for rate in rates]
     return [[NAMES[JUDGE], *map(share, rates)], ["same in both orders", *agreed]]
+
+
+def _unscored_rows(evaluation: Mapping[str, Any], measure: str, name: str) -> list[list[Cell]]:
+    """Return a row with each policy's number of responses that lack this measure, unless none does."""
+    counts = [evaluation.get("unscored", {}).get(policy, {}).get(measure) for policy in evaluation["policies"]]
+    cells = [None if count is None else str(count) for count in counts]
+    return [[f"unscored by {name}", *cells]] if any(counts) else []
 
 
 def _win_rates(evaluation: Mapping[str, Any], measure: str) -> list[Mapping[str, float]]:

@@ -401,8 +401,8 @@ def test_missing_verdicts_are_not_ties_and_are_requested_again(run_on_ranks: Any
     assert shares.count(None) == 1
     assert found["version"] == 1
     assert found["judge"]["without_verdict"] == 2
-    wins = found["win_rates"][str(place / "b")]["judge"]
-    assert wins["rate"] == pytest.approx(np.mean([share for share in shares if share is not None]))
+    assert found["unscored"][str(place / "b")] == {"judge": 1}
+    assert found["win_rates"][str(place / "b")] == {}, "the missing one of three pairs could decide"
     raters = found["judge_vs_raters"]
     assert (raters["agrees"], raters["disagrees"], raters["rate"]) == (2, 1, pytest.approx(2 / 3))
     assert "67% agreement" in found["shown"]

@@ -144,7 +144,8 @@ def _of_evaluation(run: RunRecord, evaluation: RunRecord, models: _Models) -> It
                 yield EvaluatedGain(_name(source, options, pair), gain, source.is_higher_better, age > 0)
         if not is_total and REWARD in stored["policies"][policy] and (gain := gain_of(policy, partial(scores, None))):
             yield EvaluatedGain(_with_notes(f"the total reward of {evaluation.name}", pair), gain, True, True)
-        if first in (policy, baseline) and (gain := gain_of(policy, verdicts)):
+        rates = stored["win_rates"].get(baseline if policy == first else policy, {})
+        if first in (policy, baseline) and JUDGE in rates and (gain := gain_of(policy, verdicts)):
             yield EvaluatedGain(_with_notes("the win rate by the judge", pair), gain, True, age > 0)
 
 

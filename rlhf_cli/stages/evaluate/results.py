@@ -13,7 +13,7 @@ from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import distinct_n
-from rlhf_cli.ops.ranking import pairwise_accuracy, pass_at_k, ranking_accuracy, win_rate
+from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
 from rlhf_cli.options.schema import EvaluateConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reporting.display import Display
@@ -21,6 +21,7 @@ from rlhf_cli.reporting.tables import ACCURACY, GAIN, JUDGE, REWARD, SIDE_BY_SID
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.stages.evaluate.wins import compare_policies
 from rlhf_cli.store.policies import origin_of
 from rlhf_cli.training.rl.responses import response_columns
 
@@ -33,16 +34,6 @@ SHOWN_PROMPTS, SHOWN_CHARS = 3, 300  # in the terminal
 def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[str, Any]:
     """Return evaluation.json: each policy's metrics, and its win rates against the first policy."""
     first = candidates[0]
-    win_rates: dict[str, Any] = {}
-    for candidate in candidates[1:]:
-        leads = {name: candidate.leads(first, measure) for name, measure in measures(config).items()}
-        shares = {name: prompt_means(pairwise_accuracy(np.ma.masked_invalid(lead))) for name, lead in leads.items()}
-        if candidate.judged is not None:
-            shares[JUDGE] = candidate.judged
-        known = {name: share[~np.isnan(share)] for name, share in shares.items()}
-        win_rates[candidate.name] = {name: win_rate(share) for name, share in known.items() if len(share)}
-        if JUDGE in win_rates[candidate.name]:
-            win_rates[candidate.name][JUDGE] |= candidate.agreement
     stats = {candidate.name: candidate.reward_stats for candidate in candidates if candidate.reward_stats}
     origins = {candidate.name: origin for candidate in candidates if (origin := origin_of(candidate.name))}
     return {
@@ -51,7 +42,7 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
         "samples_per_prompt": config.evaluate.samples_per_prompt,
         "policies": {candidate.name: metrics_of(config, candidate, first) for candidate in candidates},
         "origins": {name: {"run_dir": str(run_dir), "step": step} for name, (run_dir, step) in origins.items()},
-        "win_rates": win_rates,
+        **compare_policies(config.reward.sources, measures(config), candidates),
     } | ({"reward_stats": stats} if stats else {})
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from rlhf_cli.reporting.metrics import read_metrics
 from tests.support.http_server import Server, tagged, verdict
-from tests.support.rl_cases import Runs, function, rows
+from tests.support.rl_cases import Runs, equal, function, rows, weights
 
 
 def likes_e(request):
@@ -39,6 +39,23 @@ def test_grpo_raises_a_judges_reward_and_pays_once_after_a_kill(server, run_on_r
     lines = list(read_metrics(tmp_path / "run"))[1:]
     assert [line["reward_stats/judge/requests"] for line in lines[2:4]] == [0, 0], "the repeated iterations"
     assert lines[-1]["reward/judge"] > 3 * lines[0]["reward/judge"] > 0
+
+
+def test_grpo_stops_when_the_credit_ends_and_resumes_as_if_it_had_not(server, run_on_ranks, tmp_path):
+    ppo = Runs("ppo", tmp_path, run_on_ranks)
+    source = f'reward.sources=[{{type: judge, url: "{server.url}", model: m}}]'
+    words = [source, "ppo.advantage=grpo", "ppo.num_iterations=3", "data.validation_split_percentage=0"]
+    ppo.run(tmp_path / "whole", *words)
+    num_requests = len(server.asked)
+    server.answers = [*[likes_e] * (num_requests - 1), (400, "Your credit balance is too low.")]
+    for _ in range(2):
+        assert "credit balance" in ppo.run(tmp_path / "cut", *words, refused=True)
+        assert [line["step"] for line in read_metrics(tmp_path / "cut")] == [1, 2]
+    server.answers = [likes_e]
+    server.asked.clear()
+    ppo.run(tmp_path / "cut", *words)
+    assert len(server.asked) == 1
+    assert equal(weights(tmp_path / "whole", "model"), weights(tmp_path / "cut", "model"))
 
 
 def test_raft_ranks_whole_groups_and_never_selects_an_unscored_response(server, run_on_ranks, tmp_path):
