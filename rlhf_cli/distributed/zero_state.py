@@ -164,6 +164,12 @@ def _round_master(engine: Engine, fragment: Fragment) -> None:
     _weights(engine, fragment).copy_(master)
 
 
+def saved_shapes(directory: Path) -> dict[str, list[int]]:
+    """The shape of each stored parameter."""
+    index = json.loads((directory / INDEX).read_text(encoding="utf-8"))
+    return {name: parameter["shape"] for name, parameter in index["parameters"].items()}
+
+
 def saved_steps(directory: Path) -> dict[str, int]:
     """Adam's step count of each stored parameter: what param_groups needs to build the groups again."""
     index = json.loads((directory / INDEX).read_text(encoding="utf-8"))

@@ -52,7 +52,7 @@ from rlhf_cli.models.internals.of_transformers import (
 from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.quantized import SCALE_RENAMING, check_dequantized, check_scales, has_codes, is_dequantizable
 from rlhf_cli.models.router import suspend_router_outputs
-from rlhf_cli.options.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
+from rlhf_cli.options.schema import ArchConfig, ReadModelConfig
 from rlhf_cli.options.schema.model import MOST_LAYERS
 from rlhf_cli.store.artifacts import at_key, check_weights, is_hub_id, missing_folder
 from rlhf_cli.store.layout import CONFIG
@@ -177,6 +177,16 @@ def meta_model(config: PretrainedConfig, **options: Any) -> PreTrainedModel:
         raise UnknownStructure(str(error)) from error
 
 
+def class_as_trained(config: PretrainedConfig, trained: Collection[str]) -> PretrainedConfig:
+    """The config of a wrapper's text-only class if a checkpoint has that class's parameter names; else `config`."""
+    text = without_towers(config)
+    if not trained or text is config:
+        return config
+    own = dict(meta_model(text).named_modules()).keys() - dict(meta_model(config).named_modules()).keys()
+    prefixes = tuple(f"{name}." for name in own)
+    return text if any(name.startswith(prefixes) for name in trained) else config
+
+
 # --- weights
 
 
@@ -212,15 +222,15 @@ def load_policy(
     dtype: torch.dtype,
     device: torch.device | None = None,
     num_tokens: int | None = None,
+    trained: Collection[str] = (),
 ) -> PreTrainedModel:
     """A causal LM with the weights of `path`, loaded in `dtype` (a later cast would round the rotary frequencies too).
 
     device: None = CPU; ignored when the model is loaded sharded. num_tokens: len(tokenizer), see grow_embeddings.
+    trained: see class_as_trained.
     Raises ModelError: no such path, no causal LM, weights that are pickled, incomplete, or of other shapes.
     """
-    config = load_config(path, model.revision, model.trust_remote_code)
-    if isinstance(model, LoadedModelConfig) and model.multimodal == "legacy":
-        config = without_towers(config)
+    config = class_as_trained(load_config(path, model.revision, model.trust_remote_code), trained)
     policy, report = load_weights(config, model, path, dtype, device)
     check_complete(report["missing_keys"], path)
     if num_tokens is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import random
 import re
+from collections.abc import Collection
 from typing import NamedTuple
 
 from torch import nn
@@ -26,13 +27,13 @@ def apply_trainable(
     model: PreTrainedModel,
     trainable: TrainableConfig,
     seed: int = 0,
-    train_towers: bool = False,
     train_vision: str = "none",
+    trained: Collection[str] = (),
 ) -> None:
     """Set requires_grad of every parameter as model.trainable says. Mode lisa: the draw number 0.
 
     The score head of a reward model is trained in every mode: it starts at random. The other towers of a multimodal
-    wrapper are frozen, unless `train_towers` (model.multimodal=legacy) or as far as `train_vision` names them.
+    wrapper are frozen, except for what `train_vision` names or a resumed run has `trained` so far.
     Raises ModelError: more last layers than there are, a pattern that no name matches.
     """
     if trainable.mode == "all":
@@ -47,9 +48,8 @@ def apply_trainable(
     score = getattr(model, "score", None)
     if isinstance(score, nn.Module):
         score.requires_grad_(True)
-    if not train_towers:
-        for name, parameter in tower_parameters(model).items():
-            parameter.requires_grad_(is_trained_vision(name, train_vision))
+    for name, parameter in tower_parameters(model).items():
+        parameter.requires_grad_(is_trained_vision(name, train_vision) or name in trained)
 
 
 def lisa_draw(num_blocks: int, lisa_layers: int, seed: int, draw_index: int) -> list[int]:

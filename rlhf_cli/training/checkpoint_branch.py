@@ -64,7 +64,7 @@ def _write_critic(ranks: Ranks, path: Path, config_path: str, state: dict[str, A
         bundle = load_policy_bundle(config, run, expects_images=checkpoint_model.has_read_images(manifest))
         origin = find_critic(config, bundle, find_start(config.model.path, config.model.revision).path)
         assert origin is not None
-        start = Start(origin.path, origin.revision, origin.adapter)
+        start = Start(origin.path, origin.revision, origin.adapter).resuming(path, CRITIC)
         dtype = resolve_dtype(config.model.dtype, ranks.device)
         base = load_base(config, start, dtype, ranks.device, len(bundle.tokenizer), classifier=True)
         model = make_trainable(base, config, start, run.say, skips_unmatched_patterns=True)

@@ -47,12 +47,11 @@ from rlhf_cli.training.rl.models import AVERAGE, POLICY
 from rlhf_cli.training.run.automatic import apply_phase, start_facts
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_tokenizer_bundle
 from rlhf_cli.training.run.data.leakage import TRAINED_ROWS
-from rlhf_cli.training.run.model.build import build_model
+from rlhf_cli.training.run.model.build import OPTIMIZER, build_model
 from rlhf_cli.training.run.model.start import find_start, load_base, make_trainable
 from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.training.run.revisions import pinned
 from rlhf_cli.training.run.session import Run
-from rlhf_cli.training.supervised.train import OPTIMIZER
 
 
 def main(argv: list[str], write: Callable[[Ranks, str, str], None] | None = None) -> int:
@@ -86,7 +85,7 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
         base = _checked_base(config, manifest)
         if stage.iterates:
             bundle = load_policy_bundle(config, run, expects_images=read_images)
-            model = _build_policy(config, bundle, run)
+            model = _build_policy(config, bundle, run, path)
         else:
             if config.model.tokenizer.train != "none" and not (run_dir / "tokenizer").is_dir():
                 raise ModelError(f"its tokenizer {run_dir / 'tokenizer'} is missing; restore it")
@@ -182,8 +181,8 @@ def _checked_base(config: Any, manifest: Manifest) -> str | None:
     return base
 
 
-def _build_policy(config: Any, bundle: TokenizerBundle, run: Run[Any]) -> nn.Module:
-    start = find_start(config.model.path, config.model.revision)
+def _build_policy(config: Any, bundle: TokenizerBundle, run: Run[Any], path: Path) -> nn.Module:
+    start = find_start(config.model.path, config.model.revision).resuming(path, POLICY)
     num_tokens = len(bundle.tokenizer)
     dtype = resolve_dtype(config.model.dtype, run.ranks.device)
     base = load_base(config, start, dtype, run.ranks.device, num_tokens)

@@ -18,7 +18,7 @@ from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family
-from tests.support.family_runs import ROWS, ZERO3, FamilyRuns, logged, saved_config, tensors
+from tests.support.family_runs import ROWS, ZERO3, FamilyRuns, logged, tensors
 from tests.support.tiny_models import tiny_tokenizer
 
 pytestmark = [pytest.mark.distributed, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -152,19 +152,3 @@ def test_adapters_in_the_towers_are_kept_but_not_trained(tmp_path: Path, run_on_
     before, after = tensors(tmp_path / "adapter"), tensors(run_dir / "model")
     assert after.keys() == before.keys()
     assert {name for name in before if torch.equal(before[name], after[name])} == {n for n in before if "vision" in n}
-
-
-@pytest.mark.parametrize("lora", [["lora=r16", "lora.targeting=legacy"], []], ids=["lora", "full"])
-def test_legacy_runs_of_qwen3_5_stay_on_the_text_only_class(tmp_path: Path, run_on_ranks: Any, lora: list[str]) -> None:
-    """Their checkpoints have its names. An adapter of theirs merges into the published class."""
-    runs = FamilyRuns("qwen3_5", tmp_path, run_on_ranks)
-    run_dir = runs.run("old", "sft", "model.multimodal=legacy", "train.save_every=2", *lora)
-    index = next(run_dir.glob("checkpoints/*/optimizer/*.json")).read_text()
-    assert "model.layers.0." in index
-    assert "language_model" not in index
-    if lora:
-        assert runs.loss(runs.load(runs.merge(run_dir))).item() == pytest.approx(
-            logged(run_dir, "eval_loss")[-1], rel=1e-4
-        )
-    else:
-        assert saved_config(run_dir / "model")["architectures"] == ["Qwen3_5ForCausalLM"]

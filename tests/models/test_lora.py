@@ -11,11 +11,15 @@ from torch.testing import assert_close
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.reward_head import enable_scores, load_reward_model, shared_classifier
 from rlhf_cli.models.lora.adapter import add_lora, merged_copies, merged_copy_bytes
-from rlhf_cli.models.lora.plan import lora_targets
+from rlhf_cli.models.lora.plan import plan_lora
 from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import LoadedModelConfig, LoraConfig
 from tests.support.reward_models import random_rows, scores_of
 from tests.support.tiny_models import noisy, tiny_model, tiny_tokenizer
+
+
+def lora_targets(model, settings):
+    return list(plan_lora(model, settings).modules)
 
 
 def lora(targets: str | list[str] = "all-linear") -> LoraConfig:

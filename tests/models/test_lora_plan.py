@@ -18,7 +18,7 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoModelForCausalLM
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import grow_embeddings
 from rlhf_cli.models.lora import adapter
-from rlhf_cli.models.lora.plan import plan_lora
+from rlhf_cli.models.lora.plan import plan_lora, resumed_plan
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
 from rlhf_cli.options.schema import LoraConfig, TrainableConfig
 from tests.support.families import FAMILIES, family_model, write_family
@@ -71,9 +71,8 @@ def test_all_linear_means_the_same_in_a_list(name: str) -> None:
         plan_lora(model, LoraConfig(target_modules=["all-linear", "lm_haed"]))
 
 
-@pytest.mark.parametrize("targeting", ["plan", "legacy"])
-def test_a_list_adds_the_head_to_all_linear(targeting: str) -> None:
-    settings = {"target_modules": ["all-linear", "lm_head"], "targeting": targeting}
+def test_a_list_adds_the_head_to_all_linear() -> None:
+    settings = {"target_modules": ["all-linear", "lm_head"]}
     names = {"q_proj", "k_proj", "v_proj", "o_proj", *MLP, "lm_head"}
     assert trained("llama", **settings).peft_config["default"].target_modules == names
     reference = get_peft_model(family_model("llama"), PeftLoraConfig(r=2, target_modules=list(names)))
@@ -151,11 +150,10 @@ def edit_settings(folder: Path, **changes: Any) -> None:
     file.write_text(json.dumps(json.loads(file.read_text()) | changes))
 
 
-@pytest.mark.parametrize("targeting", ["plan", "legacy"])
-def test_qwen2_moe_keeps_the_adapters_of_peft_0_21(targeting: str, tmp_path: Path) -> None:
+def test_qwen2_moe_keeps_the_adapters_of_peft_0_21(tmp_path: Path) -> None:
     base = noisy(AutoModelForCausalLM.from_config(small_config("qwen2_moe")))
-    model = adapter.add_lora(copy.deepcopy(base), LoraConfig(r=2, target_modules=MLP, targeting=targeting)).eval()
-    experts = {"experts.gate_up_proj", "experts.down_proj"} if targeting == "plan" else set()
+    model = adapter.add_lora(copy.deepcopy(base), LoraConfig(r=2, target_modules=MLP)).eval()
+    experts = {"experts.gate_up_proj", "experts.down_proj"}
     found = {name.partition(".mlp.")[2] for name in adapter.adapted_names(model)}
     assert found == experts | {f"shared_expert.{name}" for name in MLP}
     for parameter in model.parameters():
@@ -220,15 +218,17 @@ def test_an_adapter_of_llama4_with_the_second_names_of_the_third_release_opens(t
     assert_close(loaded(input_ids=IDS).logits, model(input_ids=IDS).logits)
 
 
-def test_legacy_targeting_keeps_the_layers_of_the_second_release() -> None:
-    """It let PEFT turn GLM's dense MLPs into routed experts and adapted vision towers; such runs must resume."""
-    glm = adapter.adapted_names(trained("glm4_moe", targeting="legacy"))
-    assert sorted(name for name in glm if "mlp" in name) == [
-        "model.layers.1.mlp.experts.down_proj",
-        "model.layers.1.mlp.experts.gate_up_proj",
-    ]
-    assert not any("mlp" in name for name in adapter.adapted_names(trained("qwen3_moe", targeting="legacy")))
-    assert any("vision_tower" in name for name in adapter.adapted_names(trained("gemma3", targeting="legacy")))
+@pytest.mark.parametrize("name", FAMILIES)
+def test_a_resumed_run_adapts_the_layers_of_its_checkpoint(name: str) -> None:
+    def shapes(model: PeftModel) -> dict[str, list[int]]:
+        return {key: list(p.shape) for key, p in model.get_base_model().named_parameters() if p.requires_grad}
+
+    settings = LoraConfig(r=2)
+    stored = shapes(adapter.add_lora(family_model(name), settings))
+    model = family_model(name)
+    assert resumed_plan(model, settings, "none", stored) == plan_lora(model, settings)
+    other = LoraConfig(r=2, target_modules=["lm_head", "no_such_layer"])
+    assert shapes(adapter.add_lora(model, other, trained=stored)) == stored
 
 
 @pytest.mark.parametrize("mode", ["all", "last_layers", "patterns", "lisa"])

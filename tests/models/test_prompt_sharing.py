@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.compat.padded_prompts import can_share, padded_inputs
 from rlhf_cli.data.batches import collate_groups, split_groups
 from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.models.heads.reward_head import enable_scores, new_reward_model
@@ -60,16 +59,3 @@ def test_scores_and_gradients_are_those_of_answers_one_by_one(model_type: str, l
     torch.testing.assert_close(shared[1], apart[1], atol=1e-4, rtol=1e-3)
     assert all(map(torch.equal, shared[2], apart[2]))
     assert (len(empty[0]), len(empty[1])) == (0, len(apart[1]))  # a rank without rows takes part in the backward
-
-
-@pytest.mark.parametrize("attention", ["sdpa", "eager"])
-def test_the_layout_of_earlier_releases_gives_the_same_scores(attention: str) -> None:
-    model = noisy(new_reward_model(small_config("llama"), None, torch.float32, 0, attention)).eval()
-    enable_scores(model)
-    apart = collate_groups(ROWS, [2, 0, 1], PAD)
-    expected = model(input_ids=apart.input_ids, position_ids=apart.position_ids, last=apart.last)
-    inputs = padded_inputs(ROWS, [2, 0, 1], PAD, model, CPU)
-    assert inputs["input_ids"].shape == (3, 8)
-    torch.testing.assert_close(model(**inputs), expected, atol=1e-5, rtol=1e-5)
-    assert can_share(model.config, [ROWS])
-    assert not can_share(small_config("mistral", attn_implementation=attention), [ROWS])

@@ -26,7 +26,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.lora.plan import lora_targets
+from rlhf_cli.models.lora.plan import plan_lora
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
@@ -230,9 +230,11 @@ def test_a_classifier_that_pools_otherwise_is_seen(way: str) -> None:
 
 def test_the_head_is_no_target_of_an_adapter_and_trained_beside_it() -> None:
     model: Any = tiny_reward()
-    assert len(lora_targets(model, LORA)) == len(lora_targets(model, replace(LORA, target_modules=".*"))) == 14
+    assert (
+        len(plan_lora(model, LORA).modules) == len(plan_lora(model, replace(LORA, target_modules=".*")).modules) == 14
+    )
     with pytest.raises(ModelError, match=r"target_modules: 'score'"):
-        lora_targets(model, replace(LORA, target_modules=["q_proj", "score"]))
+        plan_lora(model, replace(LORA, target_modules=["q_proj", "score"]))
     wrapped = add_lora(model, LORA, "SEQ_CLS")
     trained = {n for n, p in wrapped.named_parameters() if p.requires_grad}
     assert {n for n in trained if "lora_" not in n} == {"base_model.model.score.modules_to_save.default.weight"}

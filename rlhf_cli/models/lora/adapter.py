@@ -6,7 +6,7 @@ import copy
 import json
 import math
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -49,7 +49,7 @@ from rlhf_cli.models.heads.unused_tensors import check_all_used
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora import stored
 from rlhf_cli.models.lora.merge import Origin, adapted_layers
-from rlhf_cli.models.lora.plan import peft_targets, plan_lora, qualify_names, reinterpret_names
+from rlhf_cli.models.lora.plan import peft_targets, plan_lora, qualify_names, resumed_plan
 from rlhf_cli.models.lora.rows import restore_rows, row_tensors, take_rows
 from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_settings, adapter_shapes
 from rlhf_cli.models.save import save_tokenizer
@@ -208,6 +208,7 @@ def add_lora(
     train_embeddings: bool = False,
     seed: int = 0,
     train_vision: str = "none",
+    trained: Mapping[str, Sequence[int]] = {},
 ) -> PeftModel:
     """Wrap `model` with a trainable adapter as `plan_lora` plans it, and freeze everything else.
 
@@ -221,15 +222,15 @@ def add_lora(
             token alone does not need this: no position attends to it, and grow_embeddings remakes its row.
         seed: Seed of the A matrices.
         train_vision: See model.train_vision.
+        trained: The parameters of the checkpoint that will be loaded, if any.
 
     Raises:
         ModelError: The targets do not fit the model, or PEFT adapted other layers than planned.
     """
-    plan = plan_lora(model, lora, train_vision)
+    plan = resumed_plan(model, lora, train_vision, trained)
     modules = dict(model.named_modules())
     ends = (model.get_input_embeddings(), head(model))
     embeddings = [name.rpartition(".")[2] for name, module in modules.items() if module in ends]
-    is_legacy = lora.targeting == "legacy"
     config = PeftLoraConfig(
         task_type=task_type,
         r=lora.r,
@@ -239,17 +240,17 @@ def add_lora(
         fan_in_fan_out=bool(plan.modules) and all(isinstance(modules[name], Conv1D) for name in plan.modules),
         modules_to_save=embeddings if train_embeddings else None,
         bias="none",
-        **({"target_modules": _legacy_names(plan.modules, modules)} if is_legacy else peft_targets(model, plan)),
+        rank_pattern=dict(plan.ranks),
+        alpha_pattern={name: lora.alpha * rank / lora.r for name, rank in plan.ranks.items()},
+        **peft_targets(model, plan),
     )
-    if is_legacy:
-        reinterpret_names(config, model)
     qualify_names(config, model)
     with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Model has `tie_word_embeddings=True`")  # see _tie_trained_copies
         torch.default_generator.manual_seed(seed)  # torch.manual_seed would seed every rank's GPU alike
         wrapped: PeftModel = get_peft_model(model, config, autocast_adapter_dtype=False)
     differing = sorted({*plan.modules, *plan.parameters} ^ set(adapted_names(wrapped)))
-    if differing and not is_legacy:
+    if differing:
         raise ModelError(
             f"lora.target_modules: PEFT did not adapt {type(model).__name__} as planned; {len(differing)} layers"
             f" differ, the first is {differing[0]}. Name other layers, and please report the model's type"
@@ -258,13 +259,6 @@ def add_lora(
     _keep_parameters_registered(wrapped)
     _tie_trained_copies(wrapped)
     return wrapped
-
-
-def _legacy_names(targets: tuple[str, ...], modules: dict[str, nn.Module]) -> list[str]:
-    """Short names such as "q_proj" where they select exactly the targets, else full names."""
-    short = sorted({name.rpartition(".")[2] for name in targets})
-    is_exact = {name for name in modules if name.rpartition(".")[2] in short} == set(targets)
-    return short if is_exact else list(targets)
 
 
 def set_dropout(model: PeftModel, probability: float) -> None:
@@ -285,8 +279,7 @@ def load_adapter(
     folder: Path | str,
     trainable: bool = False,
     full_precision: bool = False,
-    train_towers: bool = False,
-    peft_rows: bool = False,
+    trained: Collection[str] = (),
     train_vision: str = "none",
     is_start: bool = False,
 ) -> PeftModel:
@@ -298,8 +291,7 @@ def load_adapter(
         folder: Contains adapter_config.json and the weights.
         trainable: Whether training continues.
         full_precision: Keep the adapter in fp32, whatever the base's dtype, as `merge_adapter` needs it.
-        train_towers: Do not freeze adapters in the other towers of a wrapper (model.multimodal=legacy).
-        peft_rows: Leave trainable tokens to PEFT's own layers (model.untrained_tokens=legacy).
+        trained: The parameters of the checkpoint that will be loaded, if any. They keep their names, and train.
         train_vision: Do not freeze adapters in these parts (model.train_vision).
         is_start: Training starts from it, so the value head of a policy's adapter is not read.
 
@@ -319,7 +311,7 @@ def load_adapter(
             if is_plain and has_pooled_weight(adapter_shapes(folder), base.config):
                 widen_head(base)
             base_tensors = stored.fit_base(base, settings, tensors)
-            rows = [] if peft_rows else take_rows(base, settings, tensors)
+            rows = [] if any(ROWS_SUFFIX in name for name in trained) else take_rows(base, settings, tensors)
             peft_class = MODEL_TYPE_TO_PEFT_MODEL_MAPPING.get(settings.task_type, PeftModel)
             wrapped: PeftModel = peft_class(base, settings, ADAPTER_NAME, autocast_adapter_dtype=full_precision)
             report = set_peft_model_state_dict(wrapped, tensors, ADAPTER_NAME)
@@ -333,7 +325,7 @@ def load_adapter(
     if not trainable:
         return wrapped.eval()
     _tie_trained_copies(wrapped)
-    frozen = {} if train_towers else _freeze_tower_adapters(wrapped, train_vision)
+    frozen = _freeze_tower_adapters(wrapped, train_vision, trained)
     wrapped.inherited_tensors = InheritedTensors(base_tensors | frozen)
     return wrapped
 
@@ -372,12 +364,12 @@ def _misfit_error(folder: Path, reason: str) -> ModelError:
     return ModelError(f"the adapter {folder} does not fit its base: {reason}")
 
 
-def _freeze_tower_adapters(model: PeftModel, train_vision: str) -> dict[str, Tensor]:
-    """Freeze the towers' adapters, except as `train_vision` says. Returns them by their names in an adapter's file."""
+def _freeze_tower_adapters(model: PeftModel, train_vision: str, trained: Collection[str]) -> dict[str, Tensor]:
+    """Freeze the towers' adapters that do not train, and return them by their names in an adapter's file."""
     unused = {name: p for name, p in tower_parameters(model).items() if not is_trained_vision(name, train_vision)}
-    towers = {PREFIX + name: p.requires_grad_(False) for name, p in unused.items() if p.requires_grad}
+    towers = [p.requires_grad_(False) for name, p in unused.items() if p.requires_grad and name not in trained]
     saved = get_peft_model_state_dict(model, model.state_dict(keep_vars=True), save_embedding_layers=False)
-    frozen = set(map(id, towers.values()))
+    frozen = set(map(id, towers))
     return {name: tensor.detach().cpu().clone() for name, tensor in saved.items() if id(tensor) in frozen}
 
 

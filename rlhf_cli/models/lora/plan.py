@@ -7,11 +7,12 @@ those parameters, so the dense MLPs and shared experts of these models can be re
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from peft import LoraConfig as PeftLoraConfig
@@ -42,12 +43,14 @@ class LoraPlan:
         parameters: Stacked experts, and the weights of linear layers that PEFT cannot adapt as modules.
         skipped: Layers that all-linear leaves out, with the reason.
         num_parameters: Size of the adapter.
+        ranks: Of stacked experts whose rank is not lora.r, by the end of their names.
     """
 
     modules: tuple[str, ...]
     parameters: tuple[str, ...]
     skipped: Mapping[str, str]
     num_parameters: int
+    ranks: Mapping[str, int] = field(default_factory=dict)
 
     def summary(self) -> str:
         parts = [describe_targets([*self.modules, *self.parameters])]
@@ -85,23 +88,63 @@ def plan_lora(model: PreTrainedModel, lora: LoraConfig, train_vision: str = "non
     Raises:
         ModelError: A name matches no layer, or PEFT cannot adapt a layer as requested.
     """
-    if lora.targeting == "legacy":
-        linear = lora_targets(model, lora)
-        return LoraPlan(tuple(linear), (), {}, _adapter_size(model, linear, [], lora))
-    text = text_modules(model)
-    linear, experts, skipped = _select_layers(model, text, lora)
+    selection = _select_layers(model, text_modules(model), lora)
+    return _plan(model, lora, selection, _vision_modules(model, train_vision))
 
+
+def resumed_plan(
+    model: PreTrainedModel, lora: LoraConfig, train_vision: str, trained: Mapping[str, Sequence[int]]
+) -> LoraPlan:
+    """The plan whose adapter has the parameters of a checkpoint, even if the options now select other layers.
+
+    Args:
+        trained: Their shapes, by their names in the plain model. Empty for a run that does not resume.
+    """
+    if not trained:
+        return plan_lora(model, lora, train_vision)
+    shapes = {name: shape for name, shape in trained.items() if ".lora_" in name}
+    size = sum(map(math.prod, shapes.values()))
+    wrappers = [name.partition(".lora_A.")[0] for name in shapes if ".lora_A." in name]
+    layers = {name.replace(".base_layer", "") for name in wrappers}
+    with suppress(ModelError):
+        plan = plan_lora(model, lora, train_vision)
+        planned = {*plan.modules, *(name.rpartition(".")[0] for name in plan.parameters)}
+        if (planned, plan.num_parameters) == (layers, size):
+            return plan
+
+    # The adapters of a module's stacked parameters are nested in their order, and do not have their names.
+    stacked = [name for name in expert_parameters(text_modules(model)) if name.rpartition(".")[0] in layers]
+    experts: dict[str, int] = {}
+    for wrapper in sorted(wrappers, key=len, reverse=True):
+        stacked_rank, inputs = shapes[f"{wrapper}.lora_A.default.weight"]
+        outputs, _ = shapes[f"{wrapper}.lora_B.default.weight"]
+        parent = wrapper.replace(".base_layer", "")
+        is_transposed = getattr(model.get_submodule(parent), "is_transposed", False)
+        for name in stacked:
+            num_experts, *matrix = _shape(model.get_parameter(name))
+            fits = matrix == ([inputs, outputs] if is_transposed else [outputs, inputs])
+            if fits and name.rpartition(".")[0] == parent and name not in experts:
+                experts[name] = stacked_rank // num_experts
+                break
+    linear = [name for name in linear_modules(model, with_head=True) if name in layers]
+    plan = _plan(model, lora, _Selection(linear, [name for name in stacked if name in experts], {}), [])
+    ranks = {".".join(name.split(".")[-2:]): rank for name, rank in experts.items() if rank != lora.r}
+    return replace(plan, num_parameters=size, ranks=ranks)
+
+
+def _plan(model: PreTrainedModel, lora: LoraConfig, selection: _Selection, vision: list[str]) -> LoraPlan:
+    linear, experts, skipped = selection
     reinterpreted = {leaf for leaf in map(_leaf, linear) if _is_reinterpreted(model, leaf)}
     by_weight = [name for name in linear if _leaf(name) in reinterpreted]
     modules = [name for name in linear if _leaf(name) not in reinterpreted]
-    skipped |= {name: "4-bit weights" for name in by_weight if hasattr(text[name].weight, "quant_state")}
+    skipped |= {name: "4-bit weights" for name in by_weight if hasattr(model.get_submodule(name).weight, "quant_state")}
     parameters = [*(f"{name}.weight" for name in by_weight if name not in skipped), *experts]
     if parameters and lora.use_dora:
         raise ModelError(
             f"lora.use_dora: PEFT has no DoRA for {describe_targets(parameters)}; set lora.use_dora=false, or adapt"
             f" the other layers only: lora.target_modules=[{','.join(dict.fromkeys(map(_leaf, modules)))}]"
         )
-    modules += _vision_modules(model, train_vision)
+    modules += vision
     return LoraPlan(tuple(modules), tuple(parameters), skipped, _adapter_size(model, modules, parameters, lora))
 
 
@@ -173,12 +216,6 @@ def linear_modules(model: PreTrainedModel, with_head: bool = False) -> list[str]
     left_out = [getattr(model, "score", None), None if with_head else head(model)]
     linear = [(name, module) for name, module in model.named_modules() if isinstance(module, nn.Linear | Conv1D)]
     return [name for name, module in linear if all(module is not other for other in left_out)]
-
-
-def lora_targets(model: PreTrainedModel, lora: LoraConfig) -> list[str]:
-    """Full names of the linear layers in any tower that lora.target_modules matches (lora.targeting=legacy)."""
-    named, _ = _match_names(model, lora, linear_modules(model, with_head=True), [])
-    return list(dict.fromkeys([*linear_modules(model), *named])) if _has_all_linear(lora) else named
 
 
 def _entries(lora: LoraConfig) -> list[str]:

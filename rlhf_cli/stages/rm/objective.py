@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.common.wrapping import print_wrapped
-from rlhf_cli.compat import padded_prompts
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
@@ -53,7 +52,7 @@ from rlhf_cli.training.supervised.evaluation import (
     rewrite_report,
 )
 from rlhf_cli.training.supervised.loop import Objective, StepData, plan_steps
-from rlhf_cli.training.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
+from rlhf_cli.training.supervised.responses import ResponseReader
 from rlhf_cli.training.supervised.row_prompts import prompt_digests
 from rlhf_cli.training.supervised.train import prepare_run, train_model
 
@@ -217,16 +216,7 @@ class RewardModelObjective(Objective):
         data = self.data
         if self.settings.share_prompts == "never" or data.kind == "labels" or not fast_paths.are_on:
             return reader
-        if self.settings.layout != "legacy":
-            return reader.sharing_if_faster(engine, data.train, common_starts)
-        splits = [split for split in (data.train, data.eval) if split is not None]
-        shares = (
-            saved_fraction(data.train, common_starts) >= LEAST_SAVED
-            and self.run.ranks.sequence is None
-            and not self.bundle.has_images
-            and padded_prompts.can_share(plain_model(engine.module).config, splits)
-        )
-        return replace(reader, shared_prefixes=common_starts) if shares else reader
+        return reader.sharing_if_faster(engine, data.train, common_starts)
 
     def _forward(
         self,
@@ -239,11 +229,7 @@ class RewardModelObjective(Objective):
         """Return the scores (S, C) of a micro-batch, and its batch. The model also runs if there are no rows."""
         reader = reader or self.reader
         batch = reader.collate(source, rows)
-        if reader.shared_prefixes is not None and self.settings.layout == "legacy" and len(rows):
-            model = plain_model(engine.module)
-            inputs = padded_prompts.padded_inputs(source, rows, reader.pad_id, model, self.run.ranks.device)
-        else:
-            inputs = reader.model_inputs(batch, "last", "rows")
+        inputs = reader.model_inputs(batch, "last", "rows")
         if self.settings.pooled_head and len(rows):
             lengths = [source.response_length(sequence) for sequence in batch.sequences]
             inputs["response_lengths"] = torch.tensor(lengths, device=self.run.ranks.device)

@@ -115,7 +115,7 @@ class Models:
         self.engine_name = cast(EngineName, config.generation.engine)  # the memory plan has replaced `auto`
         self.writers: dict[str, ModelWriter] = {}
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
-        self._start = find_start(config.model.path, config.model.revision)
+        self._start = find_start(config.model.path, config.model.revision).resuming(checkpoint, POLICY)
         policy_path, reference = find_paths(config, bundle)
         self.ends = find_end_tokens(config, bundle, run.say)
         critic = find_critic(config, bundle, policy_path)
@@ -279,6 +279,7 @@ class Models:
         if continued is not None:
             delivered = find_start(continued, None)
             start = start._replace(adapter=delivered.adapter) if config.lora.enabled else delivered
+            start = start._replace(trained=self._start.trained)
         model = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens)
         if config.lora.enabled:
             self._base = shared_copy(model)
@@ -298,7 +299,7 @@ class Models:
     def _load_critic(self, origin: CriticSource) -> Engine:
         config = self.config
         num_tokens = len(self.bundle.tokenizer)
-        start = Start(origin.path, origin.revision, origin.adapter)
+        start = Start(origin.path, origin.revision, origin.adapter).resuming(self._checkpoint, CRITIC)
         if config.models.shares_base:
             assert self._base is not None, "checked by the schema"
             base = reward_head.shared_classifier(self._base, None, config.train.seed)

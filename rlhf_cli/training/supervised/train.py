@@ -37,7 +37,7 @@ from rlhf_cli.training.run.data.images import check_image_inputs, for_data
 from rlhf_cli.training.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
 from rlhf_cli.training.run.data.tax_text import load_tax_text
 from rlhf_cli.training.run.model.attention import prepare_attention
-from rlhf_cli.training.run.model.build import WEIGHTS, build_model, model_config, model_path
+from rlhf_cli.training.run.model.build import OPTIMIZER, WEIGHTS, build_model, model_config, model_path
 from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
@@ -49,7 +49,6 @@ from rlhf_cli.training.supervised.outcome import check_outcome
 from rlhf_cli.training.supervised.tax import TaxMeter, within_training_memory
 from rlhf_cli.training.supervised.text import TextReader
 
-OPTIMIZER = "optimizer"  # its directory in a checkpoint
 SUMMARY = (
     "loss",
     "accuracy",

@@ -186,8 +186,8 @@ def test_a_reward_model_continues_the_input_rows(runs):
 def test_a_healthy_model_and_a_trained_head_get_no_rows(tied, tmp_path, run_on_ranks):
     healthy = FamilyRuns("qwen3", tmp_path, run_on_ranks)
     checked = healthy.run("checked", "sft", *LORA)
-    legacy = healthy.run("legacy", "sft", *LORA, "model.untrained_tokens=legacy")
-    assert_close(tensors(checked / "model"), tensors(legacy / "model"), atol=0, rtol=0)
+    warned = healthy.run("warned", "sft", *LORA, "model.untrained_tokens=warn")
+    assert_close(tensors(checked / "model"), tensors(warned / "model"), atol=0, rtol=0)
     with_head = tied.run("head", "sft", *LORA, "lora.target_modules=[q_proj,lm_head]")
     assert "cannot tell" not in output(checked) + output(with_head)
 

@@ -29,6 +29,7 @@ from rlhf_cli.training.run.model.stored_head import check_start, keep_score_scal
 from rlhf_cli.training.run.model.untrained_tokens import train_untrained_tokens
 from rlhf_cli.training.run.session import Run
 
+OPTIMIZER = "optimizer"  # a checkpoint's directory of trained parameters
 WEIGHTS = "weights"  # a checkpoint's directory of whole weights (LISA)
 
 
@@ -83,14 +84,14 @@ def build_model(
     dtype = resolve_dtype(settings.dtype, device)
     model: Any
     if checkpoint is not None and (checkpoint / WEIGHTS).is_dir():
-        start = Start(str(checkpoint / WEIGHTS / "model"))
+        start = Start(str(checkpoint / WEIGHTS / "model")).resuming(checkpoint, OPTIMIZER)
         model = load_base(config, start, dtype, device, None, config.HAS_SCORE_HEAD, labels)
         _point_to_base(model.config, config)
     elif settings.init == "scratch":
         start = Start("")
         model = _random_model(config, bundle, labels, dtype)
     else:
-        start = model_start(config)
+        start = model_start(config).resuming(checkpoint, OPTIMIZER)
         model = load_base(config, start, dtype, device, len(bundle.tokenizer), config.HAS_SCORE_HEAD, labels)
         if config.HAS_SCORE_HEAD and checkpoint is None:
             _say_stored_head(config, run)

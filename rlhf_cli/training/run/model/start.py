@@ -6,7 +6,7 @@ Otherwise it is merged into the base, whose weights are then trained. Either way
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -17,16 +17,17 @@ from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.distributed.engine import sharded_loading
+from rlhf_cli.distributed.zero_state import saved_shapes
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import lora
 from rlhf_cli.models.architecture import is_trained_vision, vocab_size
-from rlhf_cli.models.classes import is_classifier, without_towers
+from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads.reward_head import load_reward_model
-from rlhf_cli.models.load import grow_embeddings, load_config, load_policy, meta_model, read_config
+from rlhf_cli.models.load import class_as_trained, grow_embeddings, load_config, load_policy, meta_model, read_config
 from rlhf_cli.models.lora.merge import merge_adapter
-from rlhf_cli.models.lora.plan import describe_targets, plan_lora
+from rlhf_cli.models.lora.plan import describe_targets, resumed_plan
 from rlhf_cli.models.lora.rounding import KeptChange, warn_of_lost_change
-from rlhf_cli.models.lora.stored import adapter_settings, adapter_shapes, changes_base
+from rlhf_cli.models.lora.stored import PREFIX, adapter_settings, adapter_shapes, changes_base
 from rlhf_cli.models.quantized import is_dequantizable
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
 from rlhf_cli.options.schema import LoadedModelConfig, LoraConfig, RlConfig, SupervisedConfig
@@ -34,11 +35,25 @@ from rlhf_cli.store.artifacts import find_readable
 
 
 class Start(NamedTuple):
-    """path: directory or Hub id of full weights; revision: of a Hub id; adapter: directory of an adapter on them."""
+    """What a model is built from.
+
+    Attributes:
+        path: The directory or Hub id of full weights.
+        revision: Of a Hub id.
+        adapter: The directory of an adapter on them.
+        trained: The shapes of the parameters in the checkpoint of a resumed run, by their names in the plain model.
+            They decide the model's class and which layers train, so that no trained weight is lost.
+    """
 
     path: str
     revision: str | None = None
     adapter: str | None = None
+    trained: Mapping[str, Sequence[int]] = {}
+
+    def resuming(self, checkpoint: Path | None, part: str) -> Start:
+        """Add the parameters in a part of a checkpoint, if there is one."""
+        shapes = {} if checkpoint is None else saved_shapes(checkpoint / part)
+        return self._replace(trained={name.removeprefix(PREFIX): shape for name, shape in shapes.items()})
 
 
 def find_start(path: str | None, revision: str | None, *kinds: str) -> Start:
@@ -49,8 +64,7 @@ def find_start(path: str | None, revision: str | None, *kinds: str) -> Start:
 
 def policy_config(start: Start, settings: LoadedModelConfig) -> PretrainedConfig:
     """The config of the causal LM that `load_base` loads."""
-    config = load_config(start.path, start.revision, settings.trust_remote_code)
-    return without_towers(config) if settings.multimodal == "legacy" else config
+    return class_as_trained(load_config(start.path, start.revision, settings.trust_remote_code), start.trained)
 
 
 def loads_unsharded(start: Start, architecture: PretrainedConfig, settings: LoraConfig) -> bool:
@@ -91,7 +105,7 @@ def load_base(
         if classifier:
             model = load_reward_model(settings, start.path, dtype, labels, config.train.seed, place, num_tokens)
         else:
-            model = load_policy(settings, start.path, dtype, place, num_tokens)
+            model = load_policy(settings, start.path, dtype, place, num_tokens, start.trained)
     return _merged(model, str(start.adapter), num_tokens) if merges else model
 
 
@@ -116,27 +130,26 @@ def make_trainable(
         skips_unmatched_patterns: For a critic, which shares `model.trainable` with the policy but lacks its head.
     """
     settings = config.model
-    is_legacy = settings.multimodal == "legacy"
     if not config.lora.enabled:
         trainable = settings.trainable
         if skips_unmatched_patterns:
             trainable = replace(trainable, patterns=matching_patterns(base, trainable.patterns))
-        apply_trainable(base, trainable, config.train.seed, is_legacy, settings.train_vision)
+        apply_trainable(base, trainable, config.train.seed, settings.train_vision, start.trained)
         return base
     say(f"LoRA: {describe_adapter(base, config, start)}")
     sharding = sharded_loading(config.deepspeed, base.dtype)  # DoRA's initialization then gathers the base's weights
     if start.adapter is None:
         task: Literal["CAUSAL_LM", "SEQ_CLS"] = "SEQ_CLS" if is_classifier(base.config) else "CAUSAL_LM"
         with sharding:
-            return lora.add_lora(base, config.lora, task, has_new_tokens, config.train.seed, settings.train_vision)
-    peft_rows = settings.untrained_tokens == "legacy"
+            return lora.add_lora(
+                base, config.lora, task, has_new_tokens, config.train.seed, settings.train_vision, start.trained
+            )
     with sharding:
         model = lora.load_adapter(
             base,
             start.adapter,
             trainable=True,
-            train_towers=is_legacy,
-            peft_rows=peft_rows,
+            trained=start.trained,
             train_vision=settings.train_vision,
             is_start=True,
         )
@@ -160,9 +173,8 @@ def describe_adapter(
         size = f"rank {stored.r}, alpha {stored.lora_alpha:g}" if hasattr(stored, "lora_alpha") else "size"
         return f"continues {start.adapter} with its own targets and {size}; of the lora options only dropout applies"
     settings = config.lora
-    plan = plan_lora(
-        meta_model(base) if isinstance(base, PretrainedConfig) else base, settings, config.model.train_vision
-    )
+    model = meta_model(base) if isinstance(base, PretrainedConfig) else base
+    plan = resumed_plan(model, settings, config.model.train_vision, start.trained)
     variants = [name for name, is_on in (("rsLoRA", settings.use_rslora), ("DoRA", settings.use_dora)) if is_on]
     line = ", ".join([f"rank {settings.r}", f"alpha {settings.alpha:g}", *variants]) + f" on {plan.summary()}"
     if settings.dropout and plan.parameters:
@@ -201,7 +213,7 @@ def load_reference(
         merge: False keeps the adapter separate, so that the model rounds exactly as a policy that continues it.
     """
     settings = replace(settings, revision=start.revision)
-    model = load_policy(settings, start.path, dtype, device, num_tokens)
+    model = load_policy(settings, start.path, dtype, device, num_tokens, start.trained)
     if start.adapter is None:
         return model
     if merge and settings.quantization == "none":

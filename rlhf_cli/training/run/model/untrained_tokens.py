@@ -86,7 +86,7 @@ def train_untrained_tokens(
         run: Its manifest records the tokens.
         resumes: Whether a checkpoint will be loaded. It has the rows of the recorded tokens, so these are used.
     """
-    if not _is_checked(config) or not _is_frozen(head(model)):
+    if not _is_frozen(head(model)):
         return
     ends = (plain_model(model).get_input_embeddings(), head(model))
     layers = [layer for layer in ends if _is_frozen(layer)]
@@ -151,7 +151,7 @@ def warn_of_untrained_tokens(
     Args:
         end_ids: End tokens that count as one outcome, so that the policy needs only one of them.
     """
-    if not _is_checked(config) or not _is_frozen(head(model)):
+    if not _is_frozen(head(model)):
         return
     ids = _untrained_in(head(model), [*_response_marks(config, bundle), *end_ids])
     if not set(end_ids) <= set(ids):
@@ -163,16 +163,12 @@ def warn_of_untrained_tokens(
 def describe_check(config: SupervisedConfig, rows: TokenRows | ComparisonRows, tokenizer: Any) -> list[tuple[str, str]]:
     """The dry run's line, which cannot know the result without the weights."""
     may_be_frozen = config.lora.enabled or config.model.trainable.mode in ("last_layers", "patterns")
-    if config.HAS_SCORE_HEAD or not (may_be_frozen and _is_checked(config)):
+    if config.HAS_SCORE_HEAD or not may_be_frozen:
         return []
     targets, _ = special_tokens_in(rows, tokenizer)
     action = "trains their rows too" if config.model.untrained_tokens == "train" else "warns"
     line = f"if the head is frozen and cannot tell {_names(targets, tokenizer)} from other tokens, the run {action}"
     return [("untrained tokens", f"{line}; not known until the weights are loaded")] if targets else []
-
-
-def _is_checked(config: SupervisedConfig | RlConfig) -> bool:
-    return config.model.untrained_tokens != "legacy"
 
 
 def _is_frozen(layer: nn.Module | None) -> bool:
