@@ -90,7 +90,7 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
             if config.model.tokenizer.train != "none" and not (run_dir / "tokenizer").is_dir():
                 raise ModelError(f"its tokenizer {run_dir / 'tokenizer'} is missing; restore it")
             bundle = load_tokenizer_bundle(config, run_dir, run, read_images)
-            model = build_model(config, bundle, None, _labels(run_dir, manifest), run, path)
+            model = build_model(config, bundle, None, tuple(manifest.get("labels") or ()) or None, run, path)
     is_reward_model = not stage.iterates and config.HAS_SCORE_HEAD
     bundle = as_recorded(bundle, manifest)
     writer = ModelWriter(bundle, base if config.lora.enabled else None, is_reward_model=is_reward_model)
@@ -151,7 +151,7 @@ def loop_state(path: Path) -> dict[str, Any]:
         raise ModelError(f"it is corrupt ({damage}); name another checkpoint")
     state: dict[str, Any] = json.loads((path / checkpoint.LOOP_STATE).read_text(encoding="utf-8"))
     if state["schema_version"] not in range(1, checkpoint.SCHEMA_VERSION + 1):
-        raise ModelError(f"it has format {state['schema_version']}, which this release cannot read; upgrade rlhf")
+        raise ModelError(f"it has format {state['schema_version']}, which this version cannot read; upgrade rlhf")
     return state
 
 
@@ -187,13 +187,6 @@ def _build_policy(config: Any, bundle: TokenizerBundle, run: Run[Any], path: Pat
     dtype = resolve_dtype(config.model.dtype, run.ranks.device)
     base = load_base(config, start, dtype, run.ranks.device, num_tokens)
     return make_trainable(base, config, start, run.say, num_tokens)
-
-
-def _labels(run_dir: Path, manifest: Manifest) -> tuple[str, ...] | None:
-    """The labels of a classifier. Releases up to 0.4.0 stored them only with its results."""
-    evaluations = map(_reward_in, sorted(run_dir.glob("evaluation/step_*.json"))[-1:])
-    found = (entry.get("labels") for entry in (manifest, manifest.get("reward"), *evaluations) if entry)
-    return next((tuple(labels) for labels in found if labels), None)
 
 
 def _reward_in(evaluation: Path) -> dict[str, Any] | None:

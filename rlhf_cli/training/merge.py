@@ -45,7 +45,7 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.metrics import private_memory_gb
-from rlhf_cli.reward.model.old_formats import with_trained_format
+from rlhf_cli.reward.model.unrecorded_format import with_trained_format
 from rlhf_cli.store.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model, missing_folder
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of
@@ -339,7 +339,7 @@ def keep_input_format(inputs: MergeInputs, config: PretrainedConfig, template: T
         store_score_token(config, token)
         if format := trained_on(adapter):
             setattr(config, TRAINED_ON, format)
-    if inputs.manifest and template is not None:  # earlier releases saved the template without BOS or the scored token
+    if inputs.manifest and template is not None:  # the adapter's own may lack BOS or the scored token
         tokenizer.chat_template = saved_template(template, tokenizer, token)
 
 

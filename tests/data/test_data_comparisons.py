@@ -15,7 +15,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_te
 from rlhf_cli.data.prepare.held_out import held_out_prompts
 from rlhf_cli.data.prepare.labels import label_order, stratified_draw
 from rlhf_cli.data.prepare.prompts import prepare_prompts
-from rlhf_cli.data.prepare.text import CutsEos, prepare_text
+from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import DialogueRow, Message, TextRow, row_digest
@@ -225,20 +225,6 @@ def test_truncated_sides_keep_the_scored_token(run: Run) -> None:
     found = run(pairs(("98765432", "x"), ("0123456", "012345678")), overlong="truncate", max_length=8)
     assert [TOKENIZER.decode(found.train.ids(s)) for s in range(2)] == ["9876543" + EOS, "x" + EOS]
     assert (found.info[0]["overlong"], found.info[0]["dropped"]) == ({"truncate": 1}, {"overlong": 1})
-
-
-def test_truncated_sides_of_an_earlier_run_lose_their_end(run: Run) -> None:
-    rows = pairs(("98765432", "x"), ("0123456", "012345678"), ("012345678", "01234567"))
-    # a prompt alone over the limit leaves nothing to tell answers apart by
-    rows.append({"prompt": "9" * 30, "chosen": "a", "rejected": "b"})
-    current = run(rows, overlong="truncate", max_length=8, allow_missing_prompt=True)
-    found = run(rows, overlong=CutsEos("truncate"), max_length=8, allow_missing_prompt=True)
-    assert found.digest == current.digest
-    # a digit is a token: eight and EOS are nine, so the EOS goes; the sides of the third row have their first eight in
-    # common, those of the second do not, since seven and EOS fit
-    ids = [TOKENIZER.decode(found.train.ids(s)) for s in range(4)]
-    assert ids == ["98765432", "x" + EOS, "0123456" + EOS, "01234567"]
-    assert (found.info[0]["overlong"], found.info[0]["dropped"]) == ({"truncate": 2}, {"overlong": 2})
 
 
 @pytest.mark.parametrize(

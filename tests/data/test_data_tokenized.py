@@ -1,14 +1,11 @@
 """Rows of token ids: their tokens and masks, their rejections, and the loss of SFT against transformers."""
 
 import random
-import shutil
-from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.compat.old_data import with_text_first
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text, train_texts
@@ -16,11 +13,10 @@ from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.options import schema
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.training.run.data.shown_inputs import training_inputs
 from tests.support.data_tokenizers import byte_bpe, data_keys, sentencepiece_like
 from tests.support.ppo_models import write_policy_run
-from tests.support.stage_cases import run_sft, words, words_from, write_rows
+from tests.support.stage_cases import words, words_from, write_rows
 from tests.support.tiny_models import tiny_model
 
 RUN = "tests.support.stage_cases:run_sft"
@@ -221,45 +217,3 @@ def test_the_loss_equals_that_of_transformers(train, tmp_path, packing, num_rank
     run_dir = train("run", words_from(write_policy_run(tmp_path / "policy", model), options), num_ranks)
     for name in ("loss", "eval_loss"):
         assert next(line[name] for line in read_metrics(run_dir) if name in line) == pytest.approx(expected, abs=1e-5)
-
-
-def test_earlier_runs_share_the_digest_but_not_the_cache_entry(tmp_path):
-    ids = TOKENIZER.encode(TEXT)
-    keys = data_keys(tmp_path, [{"text": TEXT, "input_ids": ids, "labels": ids}])
-    data = schema.DataConfig(cache_dir=str(tmp_path / "cache"), **keys)
-    old, new = (
-        prepare_text(own, TOKENIZER, "digest", TEMPLATES["none"], print) for own in (with_text_first(data), data)
-    )
-    assert old.digest == new.digest
-    assert (old.info[0]["formats"], new.info[0]["formats"]) == (["text_only"], ["tokenized"])
-
-
-def run_without_ids(ranks, **case):
-    """Run SFT with the reader of release 0.6.0."""
-    with (
-        patch("rlhf_cli.data.prepare.examples.trains_on_ids", return_value=False),
-        patch("rlhf_cli.data.prepare.cache.READING", 4),
-    ):
-        run_sft(ranks, **case)
-
-
-def test_a_run_of_an_earlier_release_keeps_reading_text(run_on_ranks, tmp_path):
-    policy = write_policy_run(tmp_path / "policy")
-    rows = [{"text": "the king " * count, "input_ids": IDS, "labels": [9]} for count in range(1, 9)]
-    path = write_rows(tmp_path / "rows.jsonl", rows)
-    options = words(path, train__max_steps=2, train__save_every=1, eval__tax_path=path)
-    run_dir = tmp_path / "run"
-    case = {"run_dir": str(run_dir), "overrides": [*words_from(policy, options), f"data.cache_dir={tmp_path}/cache"]}
-
-    def results():
-        return [(key, line[key]) for line in read_metrics(run_dir) for key in ("loss", "alignment_tax") if key in line]
-
-    run_on_ranks(1, f"{__name__}:run_without_ids", **case)
-    expected = results()
-    update_manifest(run_dir, started_by="0.6.0")
-    for _ in range(2):  # the first resume records today's parser
-        shutil.rmtree(tmp_path / "cache")
-        shutil.rmtree(run_dir / "checkpoints/step_00000002")
-        run_on_ranks(1, RUN, **case)
-        assert results() == expected
-        assert not read_manifest(run_dir)["data_changes"]

@@ -124,9 +124,6 @@ def test_cached_prompts_equal_fresh_ones(run: Run, tmp_path: Path, monkeypatch: 
     with monkeypatch.context() as patch:
         patch.delattr(parallel, "tokenize_rows")
         assert values(run(rows, **options)) == values(first)
-    other = PromptDataConfig(**data_keys(tmp_path, rows[::-1], **options))
-    with pytest.raises(DataError, match="differ"):
-        prepare_prompts(other, TOKENIZER, TEMPLATES["hh"], str, entry=first.entry)
 
 
 def test_prompts_need_no_writable_cache(run: Run, tmp_path: Path) -> None:

@@ -13,7 +13,6 @@ import torch
 from transformers import AutoTokenizer
 from transformers.utils import chat_template_utils
 
-from rlhf_cli import __version__
 from rlhf_cli.common.files import write_json
 from rlhf_cli.data.prepare import cache, workers
 from rlhf_cli.data.render import clock
@@ -170,30 +169,20 @@ def test_sft_keeps_its_date_and_a_new_run_gets_its_own(start, tmp_path):
     assert "resumed from step_00000002" in (tmp_path / "first.said").read_text()
     assert losses("first") == expected
     update_manifest(tmp_path / "first", template_time=read_manifest(tmp_path / "later")["template_time"])
-    for release in __version__, "0.4.0":  # the first release that recorded the date
-        update_manifest(tmp_path / "first", started_by=release)
-        ((error, _),) = start("sft", "first", LATER_DAY, *words, refused=True)
-        assert "template_time" in error
+    ((error, _),) = start("sft", "first", LATER_DAY, *words, refused=True)
+    assert "template_time" in error
 
 
-@pytest.mark.parametrize("is_cached", [True, False])
-def test_a_run_of_0_3_0_resumes_on_tokens_of_a_day_before_its_start(start, run_on_ranks, tmp_path, is_cached):
+def test_a_run_that_did_not_record_its_date_reports_the_changed_prompts(start, run_on_ranks, tmp_path):
     words = rl_cases.Runs("ppo", tmp_path, run_on_ranks).words("method=grpo", "ppo.num_iterations=2")
     run_dir = tmp_path / "run"
     start("ppo", "run", FIRST_DAY, *words, phase="update")
-    # That release left the date out of the entry's name.
-    digest, _, parser = entry_of(run_dir).split("-")
-    (tmp_path / "cache" / entry_of(run_dir)).rename(tmp_path / "cache" / f"{digest}-{parser}")
     stored = json.loads((run_dir / "data.json").read_text())
-    stored["datasets"]["data"] |= {"entry": f"{digest}-{parser}", "parser": f"0.1.0/{parser}"}
+    stored["datasets"]["data"]["parser"] = "0.1.0/3"
     write_json(run_dir / "data.json", stored)
-    write_json(run_dir / "choices.json", {})
-    update_manifest(run_dir, started=LATER_DAY, started_by=None, template_time=None)
-    if not is_cached:
-        shutil.rmtree(tmp_path / "cache")
+    update_manifest(run_dir, started=LATER_DAY, template_time=None)
 
     start("ppo", "run", LATER_DAY, *words)
 
     assert read_manifest(run_dir)["status"] == "complete"
-    assert len(read_manifest(run_dir)["data_changes"]) == (0 if is_cached else 1)
-    assert (entry_of(run_dir) == f"{digest}-{parser}") == is_cached
+    assert len(read_manifest(run_dir)["data_changes"]) == 1

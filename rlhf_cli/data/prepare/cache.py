@@ -31,7 +31,6 @@ INFO = "info.json"
 ENDS_IN = {"offsets": "input_ids", "groups": "ranks", "image_offsets": "image_digests"}
 # The parser version, part of every entry's name. Raise it when the same files and settings give other tokens.
 READING = 8
-COMPARABLE_READINGS = ("3", "4", "5", "6", "7")  # of releases 0.3.0 to 0.9.0, whose digests are computed as today
 # Options that are not in an entry's digest by name. Files, images, template and filters enter it by content, and the
 # others do not change the tokens. Every other option of `data` is in it.
 BESIDE_TOKENS = {

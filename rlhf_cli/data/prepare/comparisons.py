@@ -39,7 +39,7 @@ from rlhf_cli.data.prepare.parallel import Encode, Tokenization, cuts_images, ex
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.spool import spooled
 from rlhf_cli.data.prepare.summary import Report, nothing_left
-from rlhf_cli.data.prepare.text import cuts_eos, load_tokens, sequence_limit, write_tokens
+from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render.score_token import (
     OWN_TOKEN,
@@ -109,11 +109,10 @@ def prepare_comparisons(
     tokenizer_digest: str,
     template: Template,
     report: Report,
-    entry: Path | None = None,
     processor: ImageTokens | None = None,
     score_token: ScoreToken = OWN_TOKEN,
 ) -> PreparedComparisons:
-    """Read, tokenize and cache the data, or open it from the cache. For `entry`, see `text.load_tokens`.
+    """Read, tokenize and cache the data, or open it from the cache.
 
     Of pairs and rankings, the last `data.validation_split_percentage` are for evaluation; for a reward model see
     `held_out_prompts`. Of labelled texts, that fraction of each label is, sampled with `data.split_seed`. Which rows
@@ -135,8 +134,7 @@ def prepare_comparisons(
         )
         templated = getattr(first, "prompt", None) is not None
         num_last = 0
-        cuts_end = purpose == "dpo" or (score_token == OWN_TOKEN and cuts_eos(data))
-        if data.overlong == "truncate" and not cuts_end:
+        if data.overlong == "truncate" and purpose != "dpo":
             num_last = max(1, len(scored_ending(encoder, template, score_token))) if templated else 1
         chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless, num_last=num_last))
         to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)}, has_images)
@@ -151,7 +149,7 @@ def prepare_comparisons(
     identity = {"comparisons": CACHE_VERSION, "tokenizer": tokenizer_digest, "purpose": purpose}
     if score_token != OWN_TOKEN:  # the digests of stored runs lack it
         identity[TOKEN] = (score_token.rule, score_token.pad_id)
-    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry, processor)
+    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, processor)
     train, evaluation, info, entry = found
     if evaluation is not None and eval_paths(data):
         evaluation = replace(evaluation, paths=tuple(eval_paths(data)))

@@ -8,7 +8,6 @@ from typing import Any
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.builtin_templates import NONE, PROMPTS, TRANSCRIPTS, TURNS, Template
-from rlhf_cli.data.render.templates import kinds_by_format
 from rlhf_cli.data.rows import Message
 from rlhf_cli.options.schema.data import TemplatedSourceConfig
 
@@ -69,8 +68,7 @@ def trained_template(data: TemplatedSourceConfig, template: Template, infos: Seq
     if template.jinja != NONE:
         return template
     kinds = _as_rendered(template, {kind for info in sources for kind in info["conversations"]})
-    from_old_cache = [info for info in infos if "conversations" not in info]
-    kinds |= {*template.has_read, *kinds_by_format(from_old_cache, template.keeps_transcripts)}
+    kinds |= set(template.has_read)
     if data.template == "none" and any("conversation" in info["formats"] for info in sources):
         kinds.add(TURNS)  # the user has chosen to join messages, however few
     return with_conversations_read(template, kinds)

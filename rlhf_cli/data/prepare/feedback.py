@@ -66,7 +66,6 @@ def prepare_feedback(
     tokenizer_digest: str,
     template: Template,
     report: Report,
-    entry: Path | None = None,
     processor: ImageTokens | None = None,
 ) -> PreparedComparisons:
     """Read, tokenize and cache the data, or open it from the cache, as `prepare_comparisons` does."""
@@ -80,7 +79,7 @@ def prepare_feedback(
         return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}, has_images), percentage)}
 
     identity = {"feedback": CACHE_VERSION, "tokenizer": tokenizer_digest}
-    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry, processor)
+    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, processor)
     evaluation = found.eval
     if evaluation is not None and eval_paths(data):
         evaluation = replace(evaluation, paths=tuple(eval_paths(data)))

@@ -55,7 +55,7 @@ from rlhf_cli.options.schema.options import AUTO, AutoLength, known_length
 log = logging.getLogger(__name__)
 
 CACHE_VERSION = 1  # of the columns in an entry
-TABLE_VERSION = 2  # of the file of parsed prompts; another release never reads it
+TABLE_VERSION = 2  # of the file of parsed prompts
 TABLES = "prompts"  # their folder in the cache
 TABLE_FILE = "table.uint8"
 TABLE_INFO_FILE = "table_info.uint8"  # JSON; as a column, it is covered by a checksum
@@ -124,7 +124,6 @@ def prepare_prompts(
     tokenizer: Any,
     template: Template,
     report: Report,
-    entry: Path | None = None,
     tools: ToolsOfRow | None = None,
     processor: ImageTokens | None = None,
 ) -> PreparedPrompts:
@@ -132,14 +131,13 @@ def prepare_prompts(
 
     The last `data.validation_split_percentage` of each entry are for evaluation, before overlong ones are dropped.
     Without any such prompts, `data.num_held_out` are sampled.
-    Tokens have a cache entry of their own, which stays valid when the files move and in later releases.
+    Tokens have a cache entry of their own, which stays valid when the files move.
 
     Args:
-        entry: Take the tokens from exactly this cache entry.
         tools: Gives the tool definitions that a prompt is rendered with, in place of its column `tools`.
 
     Raises:
-        DataError: A row or file cannot be used, no prompt is left, or `entry` is missing or holds other rows.
+        DataError: A row or file cannot be used, or no prompt is left.
     """
     encoder = make_encoder(tokenizer, processor)
     sources = open_sources(data, data.path)
@@ -151,7 +149,7 @@ def prepare_prompts(
             f" line that begins with a word (for one whole prompt per line, use a .csv with the header `{head}`)"
         )
     reader = PromptReader(data, sources, eval_sources, encoder, template, report, tools)
-    table, info, entry = (reader.open_cached() if entry is None else None) or reader.read(entry)
+    table, info, entry = reader.open_cached() or reader.read()
 
     is_eval = evaluation_rows(data, table, info.boundary)
     prompts, eval_prompts = split_prompts(data, table, is_eval)
@@ -376,12 +374,12 @@ class PromptReader:
             return None
         table, info = cached
         entry = cache.cache_root(self.data.cache_dir) / info.token_entry
-        if cache.load_entry(entry) is None:  # a later release would need it to resume the run
+        if cache.load_entry(entry) is None:
             return None
         self.report(f"data: tokens from the cache {entry}")
         return table, info, entry
 
-    def read(self, original_entry: Path | None) -> tuple[StoredPrompts, TableInfo, Path | None]:
+    def read(self) -> tuple[StoredPrompts, TableInfo, Path | None]:
         """Parse the files. Returns the prompts, and the cache entry of their tokens."""
         progress = RowProgress("parsing", self.sources, self.data.limit, self.report)
         self._parse(self.train_sources, 0, progress)
@@ -391,14 +389,14 @@ class PromptReader:
         for _, first, _ in self._writer.read(np.flatnonzero(self._writer.index["has_images"])[:1]):
             self.of_images = {"processor": require_processor(self.encoder.processor, first.source).digest}
             self.encoder = self.encoder._replace(has_images=True)
-        entry, infos = self._load_tokens(original_entry)
+        entry, infos = self._load_tokens()
         table = self._writer.finish()
         progress = RowProgress("hashing", self.sources, self.data.limit, self.report)
         sides = split_prompts(self.data, table, evaluation_rows(self.data, table, boundary))
         digest = _digest(self.data, self.of_images, progress, *sides)
         info = TableInfo(boundary, entry.name if entry else "", infos, digest)
         # Image files can change, appear or vanish while the data files stay the same.
-        if entry and original_entry is None and not self._may_have_images:
+        if entry and not self._may_have_images:
             table = _store_table(table, info, self._table_entry)
         return table, info, entry
 
@@ -418,13 +416,10 @@ class PromptReader:
                 self._may_have_images |= self.data.images == "auto" and _has_image_column(row)
                 progress.advance(1)
 
-    def _load_tokens(self, entry: Path | None) -> tuple[Path | None, list[dict[str, Any]]]:
+    def _load_tokens(self) -> tuple[Path | None, list[dict[str, Any]]]:
         """Give the rows their tokens. Returns the cache entry and the statistics of the sources."""
-        found = None if entry is None else cache.require_entry(entry)
-        entry = entry or cache.entry_path(self.data.cache_dir, self._identity(), self.template)
-        if found := found or cache.load_entry(entry):
-            if found[0].get("rows") != self._rows_digest:
-                raise DataError(f"the prompts in data.path differ from those that were tokenized in {entry}")
+        entry = cache.entry_path(self.data.cache_dir, self._identity(), self.template)
+        if found := cache.load_entry(entry):
             self.report(f"data: tokens from the cache {entry}")
             return entry, self._take_tokens(found)
         if not _is_writable(entry.parent):
@@ -482,7 +477,7 @@ class PromptReader:
                 if used := [example for example in chunk if example.sequences]:
                     cache.append_columns(folder / "prompts", _columns(used, truncated))
                 truncated.clear()
-            info |= {"rows": self._rows_digest, "sources": [source.as_info() for source in self.sources]}
+            info |= {"sources": [source.as_info() for source in self.sources]}
         return cache.require_entry(entry)
 
     def _fit(self, truncated: set[int], example: Example) -> list[Tokens] | str:

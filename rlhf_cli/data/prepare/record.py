@@ -1,4 +1,4 @@
-"""What a run records about a prepared dataset, in order to resume on the same tokens."""
+"""What a run records about a prepared dataset, in order to resume on the same data."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import CheckpointError
 
 PreparedT = TypeVar("PreparedT", PreparedText, PreparedComparisons, PreparedPrompts)
-# (data options, the cache entry to open or None to parse the files) -> the data
-Prepare = Callable[[Any, Path | None], PreparedT]
+Prepare = Callable[[Any], PreparedT]  # takes the data options
 
 
 class Record(NamedTuple):
@@ -23,7 +22,7 @@ class Record(NamedTuple):
 
     Attributes:
         run_digest: The digest in the run's checkpoints. It never changes.
-        parser: The release and parser version that made the tokens; None for releases without data.json.
+        parser: The `parser_version` that made the tokens; None if the run has not recorded it.
         digest: Under that parser, the digest of files, options, tokenizer and template; for prompts, of their contents.
         entry: The name of the cache entry, if it is known.
         sources: The statistics of each path, as in the manifest.
@@ -37,16 +36,6 @@ class Record(NamedTuple):
     sources: list[dict[str, Any]]
     options: dict[str, Any]
 
-    @property
-    def has_current_parser(self) -> bool:
-        """Whether this release makes the same tokens from the same inputs, whichever release wrote the record."""
-        return self.parser is not None and self.parser.endswith(f"/{cache.READING}")
-
-    @property
-    def has_comparable_digest(self) -> bool:
-        """Whether the same inputs have the same digest today, even if they are now parsed differently."""
-        return self.parser is not None and self.parser.rpartition("/")[2] in cache.COMPARABLE_READINGS
-
     def differs_only_in_date(self, other: Record) -> bool:
         """Whether two cache entries have the same inputs but for the date (see `cache.entry_path`)."""
         if self.entry is None or other.entry is None:
@@ -56,6 +45,7 @@ class Record(NamedTuple):
 
 
 def parser_version() -> str:
+    """Digests are comparable only within one version, since they cover the names of all data options."""
     return f"{__version__}/{cache.READING}"
 
 
@@ -71,11 +61,11 @@ def data_changed(run_dir: Path, changed: list[str]) -> CheckpointError:
 
 
 def edited_files(old: Record, new: Record) -> list[str]:
-    """Single files only: releases differ in which files of a directory they read."""
+    """The sources whose content differs. An unknown parser may have read other files of a directory."""
     edited = []
     for then, now in zip(old.sources, new.sources, strict=False):
         is_same = then.get("digest") == now["digest"]
-        if not is_same and Path(now["path"]).expanduser().is_file():
+        if not is_same and (old.parser or Path(now["path"]).expanduser().is_file()):
             edited.append(now["path"])
         elif is_same and then.get("images_digest") != now.get("images_digest"):
             edited.append(f"the images of {now['path']}")

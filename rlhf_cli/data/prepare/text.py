@@ -28,7 +28,7 @@ from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.parallel import Encode, Tokenization, exceeds
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
-from rlhf_cli.data.prepare.tokenized import TokenCheck, is_text_first, warn_of_unread_mask
+from rlhf_cli.data.prepare.tokenized import TokenCheck, warn_of_unread_mask
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render import tokenize
 from rlhf_cli.data.render.images import truncated
@@ -71,10 +71,9 @@ def prepare_text(
     tokenizer_digest: str,
     template: Template,
     report: Report,
-    entry: Path | None = None,
     processor: ImageTokens | None = None,
 ) -> PreparedText:
-    """Read, tokenize and cache the data, or open it from the cache. For `entry`, see `load_tokens`.
+    """Read, tokenize and cache the data, or open it from the cache.
 
     Raises DataError for rows and files that cannot be used, or if nothing is left to train or to evaluate on.
     """
@@ -95,7 +94,7 @@ def prepare_text(
         return {"train_rows": train_rows}
 
     identity = {"version": CACHE_VERSION, "filters": vars(data.filters), "tokenizer": tokenizer_digest}
-    found = load_tokens(data, identity, template, write, _token_rows, report, entry, processor)
+    found = load_tokens(data, identity, template, write, _token_rows, report, processor)
     return PreparedText(found.train, found.eval, found.info["sources"], found.digest, found.entry)
 
 
@@ -241,7 +240,6 @@ def load_tokens(
     write: Writer,
     make_rows: Callable[[Columns, int, int, list[float] | None], RowsT],
     report: Report,
-    entry: Path | None = None,
     processor: ImageTokens | None = None,
 ) -> Loaded:
     """Open the cache entry of the data, after calling `write` if there is none, and report its statistics.
@@ -251,13 +249,8 @@ def load_tokens(
         write: Fills a folder from the training and the evaluation sources, given whether they have images. Returns
             facts to store with the entry, at least "train_rows" (see `write_tokens`).
         make_rows: Builds the rows from the columns, a start, an end and `data.weights`.
-        entry: Open exactly this entry, reading the data files only to find its images. Raises DataError if it is
-            missing or corrupt.
     """
-    if entry is None:
-        entry, cached, survey = _find_or_write(data, identity, template, processor, write, report)
-    else:
-        cached, survey = _open_entry(data, entry, report)
+    entry, cached, survey = _find_or_write(data, identity, template, processor, write, report)
     info: dict[str, Any] = cached[0]
     parts = cached[1]
 
@@ -293,16 +286,6 @@ def load_tokens(
         report_mixture(data, trained, held_out, np.repeat(entries, train.repeats), report)
     _report_unused_columns(infos, report)
     return Loaded(train, evaluation, info | {"sources": infos}, entry)
-
-
-def _open_entry(data: TrainingSourceConfig, entry: Path, report: Report) -> tuple[cache.Entry, images.Survey | None]:
-    """Open a cache entry that must exist, and locate its images in the data files if it has any."""
-    info, parts = cache.require_entry(entry)
-    report(f"data: tokens from the cache {entry}")
-    survey = None
-    if any("image_offsets" in part for part in parts.values()):
-        survey = images.survey_images(data, open_sources(data, data.path), open_eval_sources(data))
-    return (info, parts), survey
 
 
 def _with_row_weights(train: RowsT, weights: np.ndarray, column: str, report: Report) -> RowsT:
@@ -354,7 +337,7 @@ def _find_or_write(
                 info[name] = [source.as_info(trained=isinstance(data, DataConfig)) for source in side]
         return cache.require_entry(entry)
 
-    entry = _entry_path(data, content, template)
+    entry = cache.entry_path(data.cache_dir, content, template)
     if data.images == "ignore":
         return entry, load_or_write(entry), None
     # An entry without the mark may have been written with the images ignored.
@@ -372,22 +355,8 @@ def _find_or_write(
     content["images"] = survey.digest
     if survey.places:
         content["processor"] = images.require_processor(processor, ", ".join(paths_of(data.path))).digest
-    entry = _entry_path(data, content, template)
-    return entry, load_or_write(entry, bool(survey.places)), survey
-
-
-class CutsEos(str):
-    """A `data.overlong` of "truncate" under which a head that `rlhf rm` made is trained at the last kept word."""
-
-
-def cuts_eos(data: TrainingSourceConfig) -> bool:
-    return isinstance(getattr(data, "overlong", None), CutsEos)
-
-
-def _entry_path(data: TrainingSourceConfig, content: dict[str, Any], template: Template) -> Path:
-    """Return the place of a cache entry. The variants of the parser leave the digest alone."""
     entry = cache.entry_path(data.cache_dir, content, template)
-    return entry.with_name(entry.name + "_text" * is_text_first(data) + "_cut" * cuts_eos(data))
+    return entry, load_or_write(entry, bool(survey.places)), survey
 
 
 def write_tokens(

@@ -18,18 +18,9 @@ from rlhf_cli.data.read.sources import Source
 from rlhf_cli.data.render.tokenize import Encoder
 from rlhf_cli.data.rows import INPUT_IDS, NO_FILTERS, ParsedRow, Row, RowError, TokenizedRow, half_character
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema.data import SourceConfig, TextDataConfig
+from rlhf_cli.options.schema.data import TextDataConfig
 
 MATCHED_CHARS = 16  # too many for the ids of another tokenizer to spell by chance
-
-
-class TextFirst(str):
-    """A `data.format` of "auto" under which a row's text takes precedence over its ids, even if they have a mask."""
-
-
-def is_text_first(data: SourceConfig) -> bool:
-    row_format: str = data.format
-    return isinstance(row_format, TextFirst)
 
 
 def trains_on_ids(source: Source, first: Row, tokenizer: Any | None) -> bool:
@@ -48,7 +39,7 @@ def trains_on_ids(source: Source, first: Row, tokenizer: Any | None) -> bool:
     formats = fitting_formats(first.values)
     text_formats = [name for name in formats if name != "prompts"]
     is_masked = has_loss_mask(first.values)
-    if text_formats and (not is_masked or is_text_first(source.data)):
+    if text_formats and not is_masked:
         return False
     if formats and tokenizer is not None:
         _check_against_text(source, first, text_formats, tokenizer)
@@ -62,8 +53,6 @@ def warn_of_unread_mask(source: Source, row: ParsedRow) -> None:
     if row.columns.get(INPUT_IDS) is None or not has_loss_mask(row.columns):
         return
     reason = "the file's first row has none. Put the tokenized rows into a file of their own"
-    if is_text_first(source.data):
-        reason = "a release before 0.7.0 started this run. Start a new run to apply it"
     source.warn(f"{row.source}: the text is read without the loss mask of input_ids, because {reason}", "unread mask")
 
 

@@ -65,7 +65,7 @@ class Template(NamedTuple):
         return self.jinja == NONE and not self.drops_marks
 
     def without_marks(self) -> Template:
-        """The template as releases before 0.8.0 applied it."""
+        """The template for a model that was trained on transcripts without their marks."""
         return self._replace(drops_marks=self.jinja == NONE)
 
     @property

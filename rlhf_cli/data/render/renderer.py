@@ -29,7 +29,7 @@ Chat = list[dict[str, Any]]
 
 MARK = r"<[^<>\s]+>|\[[A-Z_/]+\]|\[\|\w+\|\]"  # a control token: <|im_end|>, [/THINK], [|endofturn|]
 DROPPED_MARKS = (
-    "a transcript loses Human: and Assistant:, as in the release that trained this model or started this run"
+    "a transcript loses Human: and Assistant:, because this model was trained without them"
     " (a new run on a copy of model/ keeps them)"
 )
 

@@ -14,8 +14,6 @@ from rlhf_cli.data.render.builtin_templates import (
     NONE,
     PROMPTS,
     TEMPLATES,
-    TRANSCRIPTS,
-    TURNS,
     Template,
     without_bos,
 )
@@ -123,20 +121,8 @@ def as_trained(template: Template, manifest: Mapping[str, Any]) -> Template:
     template = template._replace(row_system=options.get("row_system", template.row_system))
     if manifest.get("template") != "none":
         return template
-    keeps_transcripts = bool(options.get(KEEPS_TRANSCRIPTS))
-    has_read = options.get("has_read")
-    if has_read is None:  # releases before 0.10.0 recorded only the formats, and none for a merge
-        sources = manifest.get("data")
-        has_read = sorted(kinds_by_format(sources, keeps_transcripts) if sources else {PROMPTS})
-    template = template._replace(has_read=tuple(has_read))
-    return template if keeps_transcripts or not has_read else template.without_marks()
-
-
-def kinds_by_format(sources: Sequence[Mapping[str, Any]], keeps_transcripts: bool) -> set[str]:
-    """Return the kinds of conversations that `none` has rendered from sources whose statistics lack them."""
-    kinds = {"conversation": TURNS, "hh": TRANSCRIPTS if keeps_transcripts else TURNS}
-    formats = {name for source in sources for name in source.get("formats") or ["paired"]}
-    return {kinds.get(name, PROMPTS) for name in formats.difference(TEXT_FORMATS)}
+    template = template._replace(has_read=tuple(options.get("has_read", [PROMPTS])))
+    return template if options.get(KEEPS_TRANSCRIPTS) or not template.has_read else template.without_marks()
 
 
 def named_template(name: str) -> Template:

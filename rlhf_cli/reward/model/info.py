@@ -26,7 +26,7 @@ from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
-from rlhf_cli.reward.model.old_formats import with_trained_format
+from rlhf_cli.reward.model.unrecorded_format import with_trained_format
 from rlhf_cli.store.artifacts import OWN_CLASS, Artifact, at_key, choose_label, locate
 from rlhf_cli.store.stored_heads import GENERATES, find_head, stored_moments
 

@@ -20,6 +20,7 @@ from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, Progress, request_for
 from rlhf_cli.rollout.request import Sampled
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl.generation import SampleGenerator, deal_requests, response_limits
 
 IN_FLIGHT = "in_flight"  # its directory in a checkpoint
@@ -161,8 +162,12 @@ class Flight:
                 response_id._asdict() | storage.flight_row(response, pieces)
                 for response_id, response in sorted(self._committed.items())
             ]
-            (directory / FILE).write_text(json.dumps({"format": FORMAT, "responses": rows}), encoding="utf-8")
+            stored = {"format": FORMAT, "num_data_changes": self._num_data_changes(), "responses": rows}
+            (directory / FILE).write_text(json.dumps(stored), encoding="utf-8")
             storage.write_pieces(directory / TOKENS_FILE, pieces)
+
+    def _num_data_changes(self) -> int:
+        return len(read_manifest(self.generator.run.run_dir).get("data_changes", []))
 
     def _read(self, directory: Path) -> None:
         stored = json.loads((directory / FILE).read_text(encoding="utf-8"))
@@ -171,6 +176,8 @@ class Flight:
                 f"{directory / FILE} has format {stored['format']}, and this version of rlhf reads format {FORMAT};"
                 " finish the run with the version that started it"
             )
+        if stored.get("num_data_changes", 0) != self._num_data_changes():  # the responses are to other prompts
+            return
         pieces = storage.read_pieces(directory / TOKENS_FILE) if stored["format"] > 1 else []
         for row in stored["responses"]:
             response_id = ResponseId(row["number"], row["attempt"])

@@ -59,7 +59,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
 
     if broadcast_object(store.begin() if run.ranks.is_main else None):
         rows = store.generated()
-        if not _has_changed_data(run) or store.has_same_prompts(rows):
+        if not _has_changed_data(run) or store.has_same_prompts():
             loop.clock.resumed = True
             run.say(f"iteration {number}: reusing the {len(rows)} responses in {store.finished}")
             loop.models.rewards.restore_stats(store.reward_stats())
@@ -140,7 +140,7 @@ def _store_selection(
 
 
 def _has_changed_data(run: Run) -> bool:
-    """Whether this run has continued on data that another release parsed differently. All ranks call it."""
+    """Whether this run has continued on data that is now parsed differently. All ranks call it."""
     return from_main(lambda: bool(read_manifest(run.run_dir).get("data_changes")))
 
 

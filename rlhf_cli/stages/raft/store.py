@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.common.files import directory_aside, json_lines, write_json, write_rows
-from rlhf_cli.compat.raft_prompts import has_prompt_texts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
@@ -52,7 +51,7 @@ def logprob_columns(sample: Sample, engine: EngineName) -> Row:
 
 
 def with_logprobs(sample: Sample, row: Row, engine: EngineName, version: int) -> Sample:
-    """Add the `logprob_columns` of a row, unless they are another engine's. Releases before 0.8.0 stored none."""
+    """Add the `logprob_columns` of a row, unless they are another engine's."""
     if row.get("engine") != engine:
         return sample
     logprobs = np.frombuffer(base64.b64decode(row["logprobs"]), "<f4")
@@ -104,13 +103,13 @@ class ResponseStore:
             file.write(json.dumps(part) + "\n")
 
     def scores(self) -> dict[int, Row]:
-        """first -> what add_scores kept. Releases before 0.4.0 stored no `stats`."""
+        """first -> what add_scores kept."""
         return {part["first"]: {"stats": {}} | part for part in storage.complete_rows(self.partial / "scored.jsonl")}
 
     def scores_of(self, parts: Sequence[range]) -> dict[range, Row | None]:
         """What add_scores kept for exactly the responses of each part, or else None.
 
-        Parts of another size, from an earlier release or another number of ranks, are scored again.
+        Parts of another size, as from another number of ranks, are scored again.
         """
         stored = self.scores()
         found = {}
@@ -160,11 +159,11 @@ class ResponseStore:
         return rows
 
     def reward_stats(self) -> Row:
-        """The statistics given to `finish`; releases before 0.4.0 stored none. Raises CheckpointError."""
+        """The statistics given to `finish`, if any. Raises CheckpointError."""
         return self._read_optional(REWARD_STATS)
 
     def engine_gap(self) -> EngineGap | None:
-        """The gap given to `finish`; releases before 0.8.0 stored none. Raises CheckpointError."""
+        """The gap given to `finish`, if any. Raises CheckpointError."""
         stored = self._read_optional(ENGINE_GAP)
         return EngineGap(**stored) if stored else None
 
@@ -177,10 +176,10 @@ class ResponseStore:
                 f"{path} is corrupt ({error}); restore it, or remove it to resume without these metrics"
             ) from None
 
-    def has_same_prompts(self, rows: Sequence[Row]) -> bool:
-        """Whether the finished iteration, whose rows these are, was generated for `prompts`."""
+    def has_same_prompts(self) -> bool:
+        """Whether the finished iteration is known to have been generated for `prompts`."""
         stored = json.loads((self.finished / "request.json").read_text(encoding="utf-8")).get("prompts")
-        return has_prompt_texts(rows, self.prompts) if stored is None else stored == self._prompts_digest()
+        return bool(stored == self._prompts_digest())
 
     def _prompts_digest(self) -> str:
         """Of the rows and their own tokens and images, without what an environment adds to them."""

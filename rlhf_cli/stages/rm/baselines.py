@@ -67,7 +67,7 @@ def _length_features(lengths: np.ndarray) -> Tensor:
 
 def _response_ids(source: ComparisonRows, sequence: int) -> np.ndarray:
     ids, trained = source.tokens_of(sequence)
-    return ids[trained] if trained.any() else ids  # the token cache of 0.1.0 marks no responses
+    return ids[trained] if trained.any() else ids
 
 
 def _bag_scores(train: ComparisonRows, losses: RowLosses, held_out: ComparisonRows, tokenizer: Any) -> np.ndarray:

@@ -17,12 +17,12 @@ from pathlib import Path
 
 import numpy as np
 import torch
+import transformers
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import digest_tree
 from rlhf_cli.common.notices import was_raised
-from rlhf_cli.compat.reference_keys import kernel_key
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
 from rlhf_cli.data.mismatches import Mismatches
@@ -107,7 +107,7 @@ def _cache_entry(
     content += [rows.digest for rows in mismatches.values()]
     architecture = policy_config(start, settings)
     # Kernels round differently, which would count as a reward.
-    content += kernel_key(run.run_dir, architecture, settings.attn_implementation, run.ranks.is_main)
+    content += [settings.attn_implementation, transformers.__version__]
     content += _own_computations(architecture, settings.attn_implementation)
     if wants_compiling(settings.compile, run.ranks.device):
         content.append("compiled")
@@ -119,7 +119,7 @@ def _cache_entry(
 
 
 def _own_computations(architecture: PretrainedConfig, attention: str) -> list[str]:
-    """The parts of a model that are not computed by transformers' code alone, as they were up to 0.7.0."""
+    """The parts of a model that are not computed by transformers' code alone."""
     parts = [] if long_rope.switch_length(architecture) is None else ["LongRoPE by row"]
     with suppress(UnknownStructure):
         if attention == "auto" and attention_implementation(text_config(meta_model(architecture))) == BLOCKWISE:

@@ -5,20 +5,15 @@ from __future__ import annotations
 import json
 import shutil
 
-import numpy as np
 import pytest
 from transformers import AutoTokenizer
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.compat.old_data import _has_other_inputs
 from rlhf_cli.data.prepare.cache import READING
-from rlhf_cli.data.prepare.record import Record
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.options.schema import PromptDataConfig
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.training.run.data.record import read_record
-from tests.support.conversations import ASKED, save
 from tests.support.rl_cases import Runs
 from tests.support.stage_cases import words, words_from, write_dialogues
 
@@ -88,23 +83,6 @@ def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, 
     (error,) = run_on_ranks(1, "tests.support.rl_cases:run", **case, refused=True)
 
     assert "its files, its tokenizer or its chat template" in error
-
-
-@pytest.mark.parametrize(
-    ("name", "prompt", "was_misread"),
-    [
-        ("a.csv", "Tree?", False),
-        ("a.parquet", "Tree?", False),
-        ("a.csv", json.dumps(ASKED), False),
-        ("a.jsonl", json.dumps(ASKED), False),
-        ("a.csv", str(np.array(ASKED * 2)), True),
-        ("a.parquet", json.dumps(ASKED), True),
-    ],
-)
-def test_only_misread_prompts_excuse_other_tokens(tmp_path, name, prompt, was_misread):
-    data = PromptDataConfig(path=str(save(tmp_path / name, [{"prompt": prompt, "id": 1}])))
-    old = Record(**RECORD | {"entry": "a-4", "sources": [{"path": data.path, "digest": DIGEST, "kept": 8}]})
-    assert _has_other_inputs(old, old._replace(digest="other", entry="b-5"), True, data) != was_misread
 
 
 @pytest.fixture

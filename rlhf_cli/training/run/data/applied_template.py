@@ -11,7 +11,7 @@ from rlhf_cli.data.render.templates import TEMPLATES, Template
 from rlhf_cli.data.trained_format import MOSTLY, Format, rendered_fraction, turn_marks
 from rlhf_cli.models.heads.reward_head import continues_head
 from rlhf_cli.options.schema import SupervisedConfig
-from rlhf_cli.reward.model.old_formats import with_trained_format
+from rlhf_cli.reward.model.unrecorded_format import with_trained_format
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.training.run.data.first_template import has_unused_template
 

@@ -12,10 +12,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.common.files import directory_aside
-from rlhf_cli.compat.added_pad import pad_as_started
-from rlhf_cli.compat.old_data import options_as_started
-from rlhf_cli.compat.score_tokens import token_as_started
-from rlhf_cli.compat.transcripts import template_as_started
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
 from rlhf_cli.data.prepare.conversations import trained_template, warn_of_joined_episodes, warn_of_other_format
 from rlhf_cli.data.prepare.feedback import prepare_feedback
@@ -62,6 +58,7 @@ from rlhf_cli.options.schema.data import TemplatedSourceConfig, TokenSourceConfi
 from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.training.run.data.applied_template import applied_template, format_of
+from rlhf_cli.training.run.data.as_started import pad_as_started, template_as_started, token_as_started
 from rlhf_cli.training.run.data.first_template import has_unused_template, with_first_template
 from rlhf_cli.training.run.data.leakage import (
     eval_rows_seen,
@@ -136,7 +133,7 @@ def load_tokenizer_bundle(
                 save_new_tokenizer(trained, aside)
     tokenizer = load_tokenizer(folder)
     new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
-    return TokenizerBundle(tokenizer, _as_started(resolve_template(options, None, tokenizer), run), new_tokens)
+    return TokenizerBundle(tokenizer, template_as_started(resolve_template(options, None, tokenizer), run), new_tokens)
 
 
 def load_policy_bundle(config: RlConfig, run: Run | None = None, expects_images: bool | None = None) -> TokenizerBundle:
@@ -174,9 +171,8 @@ def pretrained_tokenizer_bundle(
         (reward_head.load_reward_config if scores else load_config)(found.path, revision, model.trust_remote_code)
     tokenizer = tokenizer_of(found, revision, model.trust_remote_code)
     had_template = bool(tokenizer.chat_template)
-    run_dir = None if run is None else run.run_dir
-    token = token_as_started(model, tokenizer, template, run_dir) if scores else OWN_TOKEN
-    if pad_as_started(tokenizer, run_dir, apart=scores and token.pad_id != tokenizer.eos_token_id):
+    token = token_as_started(model, tokenizer, template, run) if scores else OWN_TOKEN
+    if pad_as_started(tokenizer, run, apart=scores and token.pad_id != tokenizer.eos_token_id):
         report = print if run is None else run.say
         report(f"padding: the tokenizer has no usable pad token, so {PAD} is added ({len(tokenizer)} tokens)")
     new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
@@ -185,30 +181,24 @@ def pretrained_tokenizer_bundle(
     if model.path:
         processor = Processor(find(model.path, "policy", "reward") if settings.path else found, model.revision, model)
     resolved = resolve_model_template(template, stored, tokenizer, processor, expects_images)
-    resolved = _as_started(as_trained(resolved, found.manifest), run)
+    resolved = template_as_started(as_trained(resolved, found.manifest), run)
     if scores and tokenizer.chat_template and not had_template:  # it has its processor's now
-        token = token_as_started(model, tokenizer, template, run_dir)
+        token = token_as_started(model, tokenizer, template, run)
     return TokenizerBundle(tokenizer, resolved, new_tokens, processor, score_token=token)
-
-
-def _as_started(template: Template, run: Run | None) -> Template:
-    return template if run is None else template_as_started(template, run.run_dir, run.config)
 
 
 AddRows = Callable[[Any, TokenizerBundle], Any]  # appends training rows that a stage makes from the prepared ones
 
 
-def prepare_rows(
-    data: TokenSourceConfig, bundle: TokenizerBundle, report: Callable[[str], None], entry: Path | None = None
-) -> Any:
-    """PreparedText, or PreparedComparisons of pairs, rankings or labels. entry: open this cache entry instead."""
+def prepare_rows(data: TokenSourceConfig, bundle: TokenizerBundle, report: Callable[[str], None]) -> Any:
+    """PreparedText, or PreparedComparisons of pairs, rankings or labels."""
     prepare: Any = prepare_text
     if isinstance(data, PreferenceDataConfig):
         prepare = partial(prepare_comparisons, score_token=bundle.score_token)
     if isinstance(data, FeedbackDataConfig):
         prepare = prepare_feedback
     digest = tokenizer_digest(bundle.tokenizer)
-    prepared = prepare(data, bundle.tokenizer, digest, bundle.template, report, entry, bundle.processor)
+    prepared = prepare(data, bundle.tokenizer, digest, bundle.template, report, bundle.processor)
     if isinstance(data, TemplatedSourceConfig) and data.LENGTH_KEY:  # otherwise it is not the stage's own data
         warn_of_other_format(data, bundle.template, prepared.info)
     return prepared
@@ -220,14 +210,13 @@ def load_rows(data: TokenSourceConfig, bundle: TokenizerBundle, run: Run, role: 
     role: under which the run records them, to resume on the same tokens; None if it does not train on them.
     """
 
-    def prepare(options: TokenSourceConfig, entry: Path | None) -> Any:
-        return prepare_rows(options, bundle, run.say if run.ranks.is_main else print, entry)
+    def prepare(options: TokenSourceConfig) -> Any:
+        return prepare_rows(options, bundle, run.say if run.ranks.is_main else print)
 
-    data = options_as_started(data, run.run_dir)
     if role is not None:
         return load_on_all_ranks(run, role, data, prepare)
     with local_first(run.ranks):
-        return prepare(data, None)
+        return prepare(data)
 
 
 def load_prompts(
@@ -235,8 +224,8 @@ def load_prompts(
 ) -> PreparedPrompts:
     """The prompts that a run trains on, read by rank 0 for all."""
 
-    def prepare(options: PromptDataConfig, entry: Path | None) -> PreparedPrompts:
-        return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, entry, tools, bundle.processor)
+    def prepare(options: PromptDataConfig) -> PreparedPrompts:
+        return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, tools, bundle.processor)
 
     run.announce("reading and tokenizing the prompts")
     prompts = prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)

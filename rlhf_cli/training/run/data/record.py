@@ -1,7 +1,7 @@
 """data.json: the tokens that a run trains on, so that a resumed run never changes its data without saying so.
 
-With the parser version that started a run, the same files give the same tokens, and anything else is an error. For a
-run of an earlier parser, see `compat/old_data.py`.
+With the parser version that started a run, the same files give the same tokens, and anything else is an error. For
+another parser, see `reparse.py`.
 """
 
 from __future__ import annotations
@@ -14,19 +14,21 @@ from pathlib import Path
 from typing import Any, Literal
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.compat.old_data import (
-    ResumedRun,
-    has_possible_parser,
-    load_with_other_date,
-    load_with_other_parser,
-    original_entry,
-    record_from_manifest,
+from rlhf_cli.data.prepare.record import (
+    Prepare,
+    PreparedT,
+    Record,
+    data_changed,
+    edited_files,
+    parser_version,
+    record_of,
 )
-from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.distributed.ranks import from_main, gather_objects, local_first
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.store.layout import has_iterations
+from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.data.reparse import parse_again
 from rlhf_cli.training.run.session import Run
 
 RECORD = "data.json"
@@ -40,12 +42,7 @@ def load_on_all_ranks(run: Run, role: Role, data: Any, prepare: Prepare[Prepared
     """Prepare a dataset on the first rank of each node, and open it on the others. Must be called on all ranks."""
     record = from_main(lambda: read_record(run.run_dir, role))
     with local_first(run.ranks):
-        entry = original_entry(run.run_dir, record, data)
-    # Nodes may have caches of their own, and all must train on the same tokens.
-    if len(set(gather_objects(entry and entry.name))) > 1:
-        entry = None
-    with local_first(run.ranks):
-        prepared = _load(run, role, data, prepare, record, entry)
+        prepared = _load(run, role, data, prepare, record)
     if len(set(gather_objects(tuple(source.get("images_digest") for source in prepared.info)))) > 1:
         raise DataError("data.path: the nodes have different images; give all of them the same files")
     return prepared
@@ -53,41 +50,32 @@ def load_on_all_ranks(run: Run, role: Role, data: Any, prepare: Prepare[Prepared
 
 def load_on_main_rank(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT]) -> PreparedT:
     """Prepare a dataset on rank 0 alone."""
-    record = read_record(run.run_dir, role)
-    return _load(run, role, data, prepare, record, original_entry(run.run_dir, record, data))
+    return _load(run, role, data, prepare, read_record(run.run_dir, role))
 
 
-def _load(
-    run: Run, role: Role, data: Any, prepare: Prepare[PreparedT], record: Record | None, entry: Path | None
-) -> PreparedT:
+def _load(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT], record: Record | None) -> PreparedT:
     """The data, with the digest that the run's checkpoints know it by."""
     if record is None:
-        prepared = prepare(data, None)
+        prepared = prepare(data)
         record = record_of(prepared, prepared.digest, {})
-    elif record.has_current_parser:
-        prepared, record = _load_unchanged(run, data, prepare, record, entry)
+    elif record.parser == parser_version():
+        prepared, record = _load_unchanged(run, data, prepare, record)
     else:
-        prepared, record = load_with_other_parser(_resumed(run), data, prepare, record, entry)
+        prepared, record = parse_again(run, data, prepare, record)
     if run.ranks.is_main:
         _write_record(run.run_dir, role, record)
     return prepared._replace(digest=record.run_digest)
 
 
-def _load_unchanged(
-    run: Run, data: Any, prepare: Prepare[PreparedT], old: Record, entry: Path | None
-) -> tuple[PreparedT, Record]:
+def _load_unchanged(run: Run, data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, Record]:
     """Prepare the data with the parser that started the run. Raises CheckpointError when its inputs have changed."""
-    prepared = prepare(replace(data, **old.options), None)
+    prepared = prepare(replace(data, **old.options))
     new = record_of(prepared, old.run_digest, old.options)
     if old.differs_only_in_date(new):
-        return load_with_other_date(_resumed(run), data, prepare, old, entry)
+        raise data_changed(run.run_dir, ["the date in its chat template, which is template_time in its manifest"])
     if new.digest != old.digest:
         raise data_changed(run.run_dir, edited_files(old, new))
     return prepared, new
-
-
-def _resumed(run: Run) -> ResumedRun:
-    return ResumedRun(run.run_dir, run.config, run.ranks.is_main, run.say)
 
 
 # --- the file
@@ -139,21 +127,20 @@ def read_record(run_dir: Path, role: Role) -> Record | None:
     """The record of a dataset, or None if the run has nothing to resume from.
 
     Raises:
-        CheckpointError: data.json is corrupt, or lacks a record that the run's release wrote.
+        CheckpointError: data.json is corrupt, or lacks a record that the run has written.
     """
     part = slice(DIGEST_LENGTH) if role == "data" else slice(DIGEST_LENGTH, None)
     digests = [stored[part] for stored in _stored_digests(run_dir) if stored[part]]
     if not digests:
         return None
     record = _read_all(run_dir).get(role)
-    if record is None or record.run_digest not in digests:
-        record = record_from_manifest(run_dir, role, digests[0])
-    if record is None:
-        exists = (run_dir / RECORD).exists()
-        raise _unusable(run_dir, f"lacks this run's record of {role!r}" if exists else "is missing")
-    if not has_possible_parser(run_dir, record):
-        raise _unusable(run_dir, f"names the parser {record.parser}, which did not start this run")
-    return record
+    if record is not None and record.run_digest in digests:
+        return record
+    manifest = read_manifest(run_dir)
+    if manifest.get("conventions", {}).get("lacks_data_record"):
+        return Record(digests[0], None, digests[0], None, manifest["data"] if role == "data" else [], {})
+    exists = (run_dir / RECORD).exists()
+    raise _unusable(run_dir, f"lacks this run's record of {role!r}" if exists else "is missing")
 
 
 def _stored_digests(run_dir: Path) -> Iterator[str]:

@@ -7,13 +7,13 @@ from typing import Any
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.score_tokens import continues_scale
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.score_token import read_scoring_config
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.store.artifacts import find_readable
+from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.session import Run
 
 
@@ -35,7 +35,9 @@ def check_start(model: ReadModelConfig, architecture: PretrainedConfig) -> None:
 
 def keep_score_scale(model: ReadModelConfig, architecture: PretrainedConfig, run: Run[Any]) -> None:
     """Give the trained model's config the factor and the bias of the head that it continues. All ranks call it."""
-    if continues_scale(model, run.run_dir):
+    if conventions_of(run).get("drops_head_scale"):
+        return
+    if reward_head.continues_head(str(model.path), model.revision, model.trust_remote_code):
         found = find_readable(str(model.path), "policy", "reward", weights=False)
         stored = read_scoring_config(found, model.revision, model.trust_remote_code)
         reward_head.set_score_scale(architecture, reward_head.score_scale(stored))

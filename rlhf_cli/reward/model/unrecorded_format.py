@@ -1,6 +1,7 @@
-"""Releases before 0.9.0 recorded a chat template for a reward model even if they trained it on plain text.
+"""Find the format of a reward model whose manifest has no `trained_on`, and may name a template that it never read.
 
-The format of such a model shows in samples/worst_N.jsonl, which has held-out rows as the model read them.
+The format shows in samples/worst_N.jsonl, which has held-out rows as the model read them. Recognizing a template's
+marks there takes the tokenizer, so the migration in store/ cannot do it.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_object, read_rows, read_yaml
-from rlhf_cli.data.render.builtin_templates import KEEPS_TRANSCRIPTS
+from rlhf_cli.data.render.builtin_templates import KEEPS_TRANSCRIPTS, PROMPTS
 from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
 from rlhf_cli.data.render.templates import TEMPLATES, resolve_template
 from rlhf_cli.data.trained_format import MOSTLY, TRAINED_ON, Format, rendered_fraction, turn_marks
@@ -24,7 +25,7 @@ from rlhf_cli.store.locate import find_parent
 
 def with_trained_format(found: Artifact, tokenizer: Any) -> Artifact:
     """Return a reward model with the manifest that it would get today, as far as its records tell."""
-    found = _with_adapter_data(found)
+    found = _with_adapter_conversations(found)
     if trained_on(found) or not found.manifest:
         return found
     with suppress(RlhfError, OSError, KeyError):  # a record or a parent is gone
@@ -36,15 +37,16 @@ def with_trained_format(found: Artifact, tokenizer: Any) -> Artifact:
     return found
 
 
-def _with_adapter_data(found: Artifact) -> Artifact:
-    """Before 0.10.0, a merge without a template did not record which conversations its adapter had read."""
+def _with_adapter_conversations(found: Artifact) -> Artifact:
+    """A merge without a template may not have recorded which conversations its adapter had read."""
     manifest = found.manifest
-    keeps_transcripts = (manifest.get("template_options") or {}).get(KEEPS_TRANSCRIPTS)
-    if not keeps_transcripts or manifest.get("data") or "parents" not in manifest:
+    options = manifest.get("template_options") or {}
+    if not options.get(KEEPS_TRANSCRIPTS) or "has_read" in options or "parents" not in manifest:
         return found
     with suppress(RlhfError, OSError):  # the adapter is gone
         if adapter := _earlier_head(Path(found.path).resolve().parent, manifest):
-            return found._replace(manifest={**manifest, "data": adapter.manifest.get("data")})
+            has_read = (adapter.manifest.get("template_options") or {}).get("has_read", [PROMPTS])
+            return found._replace(manifest={**manifest, "template_options": options | {"has_read": has_read}})
     return found
 
 

@@ -1,0 +1,82 @@
+"""Resume a run on data that another parser read when it started: the same files, but perhaps other tokens."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from rlhf_cli.common.notices import notify
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
+from rlhf_cli.errors import DataError
+from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
+from rlhf_cli.training.run.session import Run
+
+COUNTS = {"kept": "rows", "sequences": "sequences", "tokens": "tokens", "trained_tokens": "trained tokens"}
+
+
+def parse_again(run: Run[Any], data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, Record]:
+    """Return the data and its new record, and report how it differs. Raises CheckpointError if a file was edited."""
+    prepared, options = _parse_leniently(data, prepare, old)
+    new = record_of(prepared, old.run_digest, options)
+    if edited := edited_files(old, new):
+        raise data_changed(run.run_dir, edited)
+    changes = list(_changed_counts(old, new))
+    if isinstance(prepared, PreparedPrompts) and new.digest != old.digest and not changes:
+        changes = ["the counts are the same, but some prompts or their columns may differ"]
+    if changes:
+        _report_changes(run, changes)
+    return prepared, new
+
+
+def _parse_leniently(data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, dict[str, Any]]:
+    """Parse files that the run has accepted, even if a new run rejects them.
+
+    The user cannot follow the error's advice, because the data options of a started run are fixed.
+    """
+    attempts = [old.options]
+    formats = {name for source in old.sources for name in source.get("formats", ())}
+    if data.format == "auto" and len(formats) == 1:
+        attempts.append(attempts[-1] | {"format": formats.pop()})
+    attempts.append(attempts[-1] | {"on_bad_row": "skip"})
+    errors: list[DataError] = []
+    for options in attempts:
+        try:
+            prepared = prepare(replace(data, **options))
+        except DataError as error:
+            errors.append(error)
+            continue
+        if errors:
+            listed = " ".join(f"data.{name}={value}" for name, value in options.items())
+            notify("data_changed", f"this run continues with {listed}, because a new run would fail: {errors[0]}")
+        return prepared, options
+    raise errors[0]
+
+
+def _changed_counts(old: Record, new: Record) -> Iterator[str]:
+    for then, now in zip(old.sources, new.sources, strict=False):
+        changed = [
+            f"{then[key]:,} -> {now[key]:,} {unit}"
+            for key, unit in COUNTS.items()
+            if key in then and key in now and then[key] != now[key]
+        ]
+        if then.get("digest") != now["digest"]:
+            changed.insert(0, "its files differ")
+        if changed:
+            yield f"{now.get('path')}: {', '.join(changed)}"
+
+
+def _report_changes(run: Run[Any], changes: list[str]) -> None:
+    notify(
+        "data_changed",
+        f"the data is now parsed differently ({'; '.join(changes)}). The run continues on it; the order of rows and"
+        " the length of an epoch may change.",
+    )
+    if run.ranks.is_main:
+        earlier = read_manifest(run.run_dir).get("data_changes") or []
+        update_manifest(run.run_dir, data_changes=[*earlier, {"time": utc_now(), "changes": changes}])
+        # The responses of an unfinished RAFT iteration belong to the old prompts.
+        for folder in run.run_dir.glob("samples/.iteration_*"):
+            shutil.rmtree(folder)
