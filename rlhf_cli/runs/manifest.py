@@ -36,7 +36,6 @@ from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.upgrade import MANIFEST_VERSION, dated_options
 
-SCHEMA_VERSION = MANIFEST_VERSION
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
 
 
@@ -61,7 +60,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
     edits = accept_code_edits(run_dir, config, old, records, is_resumed)
 
     manifest: Manifest = {
-        "schema_version": resumed.get("schema_version", SCHEMA_VERSION),
+        "schema_version": MANIFEST_VERSION,
         "stage": config["stage"],
         "status": "running",
         "output": None,
@@ -102,6 +101,8 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "dated_options": dated_options(STAGES[config["stage"]].config),
     }
     manifest |= _history(old)
+    if resumed.get("conventions"):
+        manifest["conventions"] = resumed["conventions"]
     if "fitted_head" in resumed:  # a reward model's verdict reads it
         manifest["fitted_head"] = resumed["fitted_head"]
     keep_bases(run_dir, old)

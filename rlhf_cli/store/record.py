@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 from rlhf_cli.common.files import Stamps
 from rlhf_cli.store.status import Status
+
+
+class Conventions(TypedDict, total=False):
+    """What a run has done so far where a new run does otherwise. It keeps these, since its weights depend on them."""
+
+    adds_pad_token: bool  # it pads with a token that it added to the vocabulary
+    scores_at_eos: Literal["always", "plain_text"]  # even if the head that it continues was read elsewhere
+    drops_head_scale: bool  # it trains without the factor and the bias of that head
+    drops_marks: bool  # the template `none` joins the turns of a transcript without their marks
+    joins_messages: bool  # a model without a chat template does not get one
+    lacks_data_record: bool  # it has started without data.json
 
 
 class Manifest(TypedDict, total=False):
@@ -57,6 +68,7 @@ class Manifest(TypedDict, total=False):
     memory_plan: dict[str, Any]
     compiled: bool
     labels: list[str] | None
+    conventions: Conventions
     token_rows: list[dict[str, Any]] | None
 
     # Its results.

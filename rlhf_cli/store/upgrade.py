@@ -78,7 +78,41 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
         manifest["started_by"] = "0.3.0" if (run_dir / CHOICES).is_file() else "0.2.0"
     if _started_before(manifest, "0.7.0"):
         manifest["derived"] = _unrecorded_values(run_dir) | manifest["derived"]
+    if _started_before(manifest, "0.9.0"):
+        manifest["conventions"] = _conventions(manifest)
+    if manifest.get("template") == "none" and (sources := _entries(manifest["data"])):
+        manifest["template_options"] = _with_conversations(manifest.get("template_options") or {}, sources)
+    if _started_before(manifest, "0.5.0") and manifest.get("stage") == "rm":
+        manifest["labels"] = manifest.get("labels") or _labels(manifest, run_dir)
     return manifest
+
+
+def _conventions(manifest: Mapping[str, Any]) -> Values:
+    """Return the `Conventions` of a run."""
+    facts: Values = {
+        "adds_pad_token": manifest["schema_version"] == 1,
+        "lacks_data_record": _started_before(manifest, "0.3.0"),
+        "drops_head_scale": _started_before(manifest, "0.7.0"),
+        "drops_marks": _started_before(manifest, "0.8.0"),
+        "joins_messages": _started_before(manifest, "0.9.0"),
+    }
+    if _started_before(manifest, "0.8.0"):
+        facts["scores_at_eos"] = "always" if _started_before(manifest, "0.7.0") else "plain_text"
+    return facts
+
+
+def _with_conversations(options: Mapping[str, Any], sources: list[Values]) -> Values:
+    """Add `has_read` to the options of the template `none`. Before 0.10.0, only the formats of the data tell it."""
+    kinds = {"conversation": "turns", "hh": "transcripts" if options.get("keeps_transcripts") else "turns"}
+    formats = {name for source in sources for name in source.get("formats") or ["paired"]}
+    formats -= {"text_only", "tokenized", "labelled"}
+    return {"has_read": sorted({kinds.get(name, "prompts") for name in formats}), **options}
+
+
+def _labels(manifest: Mapping[str, Any], run_dir: Path) -> list[str] | None:
+    """Return the labels of a classifier, which releases up to 0.4.0 stored only with its results."""
+    results = [manifest, *map(read_object, sorted(run_dir.glob("evaluation/step_*.json"))[-1:])]
+    return next(filter(None, (option_in(result, "reward.labels") for result in results)), None)
 
 
 def _unrecorded_values(run_dir: Path) -> Values:
@@ -101,6 +135,7 @@ def _unrecorded_values(run_dir: Path) -> Values:
 
 # An option, a value that it no longer takes, and today's.
 REPLACED_VALUES = (
+    ("model.untrained_tokens", "legacy", "warn"),
     ("optim.lr", 0, AUTO),
     ("ppo.kl_samples", "legacy", None),
     ("raft.kl_samples", "legacy", None),

@@ -19,16 +19,16 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli.compat.added_pad import ADDED_PAD
+from rlhf_cli.common.files import write_json
 from rlhf_cli.distributed import checkpoint
 from rlhf_cli.distributed.engine import Engine, make_engine
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.runs import manifest
 from rlhf_cli.stages.sft import LanguageModelObjective
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.data import as_started
 from rlhf_cli.training.run.model.writer import ModelWriter
 from rlhf_cli.training.run.saving import schedule
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
@@ -156,10 +156,11 @@ def test_lisa_on_one_rank_trains_as_on_two(train: Any, whole: Path, data: Path) 
     torch.testing.assert_close(one, two, rtol=0, atol=1e-4)
 
 
-def run_sft_as_version_1(ranks: Ranks, run_dir: str, overrides: list[str]) -> None:
+def run_sft_with_added_pad(ranks: Ranks, run_dir: str, overrides: list[str]) -> None:
     """As runs began that always padded with a token of their own."""
-    with mock.patch.object(manifest, "SCHEMA_VERSION", ADDED_PAD):
+    with mock.patch.object(as_started, "conventions_of", return_value={"adds_pad_token": True}):
         run_sft(ranks, run_dir, overrides)
+    write_json(Path(run_dir, "manifest.json"), read_manifest(Path(run_dir)) | {"schema_version": 1, "started_by": None})
 
 
 def test_a_run_that_began_with_an_added_pad_token_goes_on_with_it(train: Any, data: Path, tmp_path: Path) -> None:
@@ -168,7 +169,7 @@ def test_a_run_that_began_with_an_added_pad_token_goes_on_with_it(train: Any, da
     write_chat_model(tmp_path / "base", chat_bpe())
     options = STEADY | {"data__template": "auto", "train__save_every": 1}
     run = lambda model, steps, **more: words_from(model, words(data, train__max_steps=steps, **options, **more))
-    train("r", run(tmp_path / "base", 1), case="tests.stages.test_sft:run_sft_as_version_1")
+    train("r", run(tmp_path / "base", 1), case="tests.stages.test_sft:run_sft_with_added_pad")
     begun = train("r", run(tmp_path / "base", 2))
     assert [line["step"] for line in read_metrics(begun)] == [1, 2]
     after = train("next", [*run(begun, 1, model__dtype="bf16"), "model.tokenizer.extra_tokens=['    ','        ']"])

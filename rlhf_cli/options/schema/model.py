@@ -142,11 +142,11 @@ class LoadedModelConfig(ReadModelConfig):
     train_vision: Literal["none", "connector", "all"] = opt(
         "none", "with images, also train the connector, or it and the vision tower; with LoRA, adapters on them"
     )
-    untrained_tokens: Literal["train", "warn", "legacy"] = opt(
+    untrained_tokens: Literal["train", "warn"] = opt(
         "train",
         "special tokens that a policy's frozen head cannot tell from others: train their rows (sft, dpo; RL stages"
-        " warn), or only warn; legacy is for resuming older runs",
-        before="legacy",
+        " warn), or only warn",
+        before="warn",
     )
     router_aux_loss_coef: float | None = opt(
         None,
@@ -154,12 +154,6 @@ class LoadedModelConfig(ReadModelConfig):
         " output_router_logits, else 0",
         ge=0,
         before=0.0,
-    )
-    multimodal: Literal["wrapper", "legacy"] = opt(
-        "wrapper",
-        "wrapper: keep a multimodal model's published class and freeze its vision and audio towers; legacy is for"
-        " resuming older runs",
-        before="legacy",
     )
 
     @property
@@ -225,11 +219,6 @@ class LoraConfig(Options):
         " formula; false = add them to a copy of the experts' weights in each pass",
         before=False,
         affects_result=False,
-    )
-    targeting: Literal["plan", "legacy"] = opt(
-        "plan",
-        "plan: match target_modules in the language model only, including experts; legacy is for resuming older runs",
-        before="legacy",
     )
 
 

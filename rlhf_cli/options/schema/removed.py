@@ -16,10 +16,14 @@ class Removed(NamedTuple):
 
 
 REMOVED_OPTIONS = {
+    "lora.targeting": Removed("plan", "delete it. A resumed run adapts the layers of its checkpoint"),
+    "model.multimodal": Removed("wrapper", "delete it. A resumed run trains the parameters of its checkpoint"),
+    "rm.layout": Removed("flat", "delete it"),
     "defaults_of": Removed(None, "delete it, and set the values that you need. A stored run keeps its own"),
 }
 # By option and value.
 REMOVED_VALUES = {
+    ("model.untrained_tokens", "legacy"): "use warn",
     ("optim.lr", 0): "use auto, or a rate",
     ("ppo.kl_samples", "legacy"): "use null, or a number",
     ("raft.kl_samples", "legacy"): "use null, or a number",

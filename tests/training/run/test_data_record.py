@@ -22,10 +22,7 @@ RECORD = {"run_digest": DIGEST, "parser": f"0.4.0/{READING}", "digest": DIGEST, 
 RECORD |= {"sources": [], "options": {}}
 
 
-def make_0_3_0(run_dir):
-    """Change what release 0.3.0 stored differently."""
-    update_manifest(run_dir, started_by=None)
-    write_json(run_dir / "choices.json", {})
+def change_parser(run_dir):
     stored = json.loads((run_dir / "data.json").read_text())
     stored["datasets"]["data"]["parser"] = "0.1.0/3"
     write_json(run_dir / "data.json", stored)
@@ -50,15 +47,16 @@ def change_tokenizer(root):
     path.write_text(json.dumps(stored))
 
 
-@pytest.mark.parametrize("is_older", [False, True])
 @pytest.mark.parametrize(
-    ("stage", "change"),
+    ("stage", "change", "is_older"),
     [
-        ("sft", change_folder),
-        ("sft", change_template),
-        ("sft", change_tokenizer),
-        ("ppo", change_folder),
-        ("ppo", change_template),
+        ("sft", change_folder, False),
+        ("sft", change_folder, True),
+        ("sft", change_template, False),
+        ("sft", change_tokenizer, False),
+        ("ppo", change_folder, False),
+        ("ppo", change_folder, True),
+        ("ppo", change_template, False),
     ],
 )
 def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, change, is_older):
@@ -77,12 +75,12 @@ def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, 
     case = {"stage": stage, "run_dir": str(tmp_path / "run"), "words": given}
     run_on_ranks(1, "tests.support.rl_cases:run", **case)
     if is_older:
-        make_0_3_0(tmp_path / "run")
+        change_parser(tmp_path / "run")
     change(tmp_path)
 
     (error,) = run_on_ranks(1, "tests.support.rl_cases:run", **case, refused=True)
 
-    assert "its files, its tokenizer or its chat template" in error
+    assert (f"({tmp_path}/rows)" if change is change_folder else "its tokenizer or its chat template") in error
 
 
 @pytest.fixture
@@ -90,7 +88,7 @@ def run_dir(tmp_path):
     """A current run with a checkpoint and without data.json."""
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     write_json(tmp_path / "checkpoints/step_00000001/loop_state.json", {"loop": {"data_digest": DIGEST}})
-    write_json(tmp_path / "manifest.json", {"started_by": "0.4.0"})
+    write_json(tmp_path / "manifest.json", {"schema_version": 2, "started_by": "0.4.0"})
     write_json(tmp_path / "choices.json", {})
     return tmp_path
 

@@ -126,7 +126,9 @@ def test_a_run_and_its_model_keep_their_template(name, expected, models, train, 
     ids = tokenizer.apply_chat_template([ASKED], return_dict=False)
     assert tokenizer.decode(ids) == "<|im_start|>user\nHi<|im_end|>\n"
 
-    write_json(run / "manifest.json", read_manifest(run) | {"started_by": "0.8.0", "template": None})
+    write_json(
+        run / "manifest.json", read_manifest(run) | {"schema_version": 2, "started_by": "0.8.0", "template": None}
+    )
     with planning(PlannedCommand(resumed=run)):
         assert planned_template(models, "sft", "base") == "none"
 

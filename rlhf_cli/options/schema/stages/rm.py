@@ -1,10 +1,8 @@
 """The options of `rlhf rm`."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.data import ComparisonDataConfig
 from rlhf_cli.options.schema.model import LoraConfig, ModelConfig
 from rlhf_cli.options.schema.options import Options, opt, section
@@ -56,11 +54,6 @@ class ComparisonConfig(Options):
     share_prompts: Literal["auto", "never"] = opt(
         "auto", "pairs and rankings: compute a prompt once for all its responses, if supported and faster"
     )
-    layout: Literal["flat", "legacy"] = opt(
-        "flat",
-        "flat: shared prompts stand in one row without padding; legacy is for resuming older runs",
-        before="legacy",
-    )
     class_weights: Literal["none", "balanced"] = opt(
         "none", "labels: balanced = give every class the same total weight"
     )
@@ -103,11 +96,6 @@ class RmConfig(SupervisedConfig):
         if self.model.init == "scratch":
             return SFT_TUNING._replace(max_epochs=RM_TUNING.max_epochs)
         return RM_TUNING
-
-    def check(self) -> Iterator[Problem]:
-        yield from super().check()
-        if self.rm.pooled_head and self.rm.layout == "legacy":
-            yield Problem("rm.pooled_head", "needs rm.layout=flat; set it")
 
 
 RM = StageInfo(

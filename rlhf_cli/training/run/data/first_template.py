@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.compat.transcripts import joins_messages
 from rlhf_cli.data.prepare.roles import spellings
 from rlhf_cli.data.render.builtin_templates import TRANSCRIPTS, TURNS, Template
 from rlhf_cli.data.render.templates import UNUSED
@@ -52,9 +51,10 @@ def _first_template(config: SupervisedConfig | RlConfig, current: Template, run_
     """A resumed run and a branch keep their template. A checkpoint is thus readable without its data."""
     parent = config.models.continued_run if isinstance(config, RlConfig) else None
     for started in filter(None, (run_dir, Path(parent).expanduser() if parent else None)):
-        if joins_messages(started):
+        manifest = read_manifest(started)
+        if manifest.get("conventions", {}).get("joins_messages"):
             return "none"
-        if chosen := read_manifest(started).get("template"):
+        if chosen := manifest.get("template"):
             return chosen
     model = config.model
     found = find(model.path, "policy", "reward") if model.path and _is_pretrained(config) else Artifact("", "")
