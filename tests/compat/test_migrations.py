@@ -64,10 +64,10 @@ def test_an_option_may_be_missing_only_from_the_config_of_an_older_run(tmp_path)
     values = compose_stage("sft", ["conf=quickstart"]).values
     freeze(tmp_path, values)
     manifest.begin(tmp_path, values, 1)
-    assert StoredRun.open(tmp_path).config["lora"]["targeting"] == "plan"
-    del values["lora"]["targeting"]
+    assert StoredRun.open(tmp_path).config["lora"]["factored_experts"] is True
+    del values["lora"]["factored_experts"]
     freeze(tmp_path, values)
-    with pytest.raises(ConfigError, match=r"lora\.targeting"):
+    with pytest.raises(ConfigError, match=r"lora\.factored_experts"):
         StoredRun.open(tmp_path).located_config()
     write_json(tmp_path / "manifest.json", {"started_by": __version__})  # by a commit without that option
-    assert StoredRun.open(tmp_path).config["lora"]["targeting"] == "legacy"
+    assert StoredRun.open(tmp_path).config["lora"]["factored_experts"] is False

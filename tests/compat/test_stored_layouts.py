@@ -71,7 +71,7 @@ def test_ppo_resumes_with_its_policy_and_its_critic():
 
     found = parameters(run_dir / "checkpoints/step_00000002")
     assert found == {key: (shape, 2 * step) for key, (shape, step) in halfway.items()}
-    for metric in "objective/scores", "objective/kl", "val/mean":  # measured before the update
+    for metric in "objective/scores", "objective/kl", "val/explained_variance":  # measured before the update
         assert read_metrics(run_dir)[-1][metric] == pytest.approx(expected[metric], rel=1e-4, abs=1e-4), metric
 
 

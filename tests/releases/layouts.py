@@ -72,7 +72,7 @@ def write_inputs(work: Path) -> None:
     llama.save_pretrained(work / "llama")
     settings = LoraConfig(task_type="CAUSAL_LM", r=2, target_modules=["q_proj"], trainable_token_indices=[4, 5])
     adapter = get_peft_model(llama, settings)
-    adapter.active_peft_config.base_model_name_or_path = str(work / "llama")
+    adapter.active_peft_config.base_model_name_or_path = "llama"  # `unpack` would change an absolute path
     adapter.save_pretrained(work / "rows_adapter", save_embedding_layers=False)
 
     family_model("llama", **SMALL, vocab_size=len(tokenizer), pad_token_id=None).save_pretrained(work / "unpadded")
