@@ -12,6 +12,7 @@ from rlhf_cli.data.rows import Row, exact_prompt_columns, plain_prompt
 from rlhf_cli.options.schema import PromptDataConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.stages.score.rows import row_texts, score_line
+from rlhf_cli.store.upgrade import upgrade_manifest
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.reward_models import write_decoder
 
@@ -125,6 +126,7 @@ def test_a_model_keeps_the_form_that_it_was_trained_on(tmp_path):
         (TEMPLATES["none"].manifest_entries | on_transcripts, PROMPTS[0]),
     ]
     for manifest, expected in cases:
-        template = resolve_template("auto", manifest, TOKENIZER)
+        upgraded = upgrade_manifest(manifest | {"schema_version": 2}, tmp_path)
+        template = resolve_template("auto", upgraded, TOKENIZER)
         assert prompt_texts(tmp_path, [{"prompt": PROMPTS[0]}], template) == [expected]
         assert resolve_template("auto", template.manifest_entries | on_transcripts, TOKENIZER) == template

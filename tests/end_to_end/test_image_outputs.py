@@ -115,8 +115,8 @@ def test_stored_scores_and_raft_responses_depend_on_the_images(tmp_path):
 
     store(before).begin()
     store(before).finish([])
-    assert store(before).has_same_prompts([])
-    assert not store(image_ref(before.path)).has_same_prompts([])
+    assert store(before).has_same_prompts()
+    assert not store(image_ref(before.path)).has_same_prompts()
 
 
 def test_only_files_that_are_named_by_their_digest_are_copied(tmp_path):

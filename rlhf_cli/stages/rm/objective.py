@@ -106,7 +106,7 @@ class RewardModelObjective(Objective):
             num_seen = max(from_main(lambda: rows_seen_before(run.run_dir)).values(), default=0)
             is_one_dataset = config.data.splits_rows
             has_own_class = remote_class(plain_model(engine.module).config, AUTO_CLASSIFIER)
-            could_pool = self.fits_head and data.templated and config.rm.layout == "flat" and not has_own_class
+            could_pool = self.fits_head and data.templated and not has_own_class
             may_pool = could_pool and not config.rm.pooled_head
             self.examiner = Examiner(
                 data, bundle, run, self.class_weights, num_candidates, num_seen, is_one_dataset, may_pool

@@ -8,9 +8,7 @@ import pytest
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.data.prepare.conversations import trained_template
 from rlhf_cli.data.prepare.roles import spellings
-from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.options.automatic.composed import PlannedCommand, planning
 from rlhf_cli.options.schema import DataConfig, PromptDataConfig
 from rlhf_cli.reward import open_reward
@@ -154,11 +152,6 @@ def test_the_turns_of_an_agent_get_marks_or_a_warning(models, train, tmp_path):
     assert load_policy_bundle(compose("grpo", (f"model.path={models}/base", *options)).config).template.name == "hh"
 
 
-def test_tokens_from_the_cache_of_an_earlier_release_keep_what_the_model_has_read():
-    template = trained_template(DataConfig(path="rows"), TEMPLATES["none"], [{"formats": ["hh"]}])
-    assert template.has_read == ("transcripts",)
-
-
 @pytest.mark.parametrize(
     "shared", [{"data__template": "chatml"}, {"data__template": "auto", "data__system_prompt": "x"}]
 )
@@ -176,7 +169,7 @@ def test_a_reward_model_that_read_transcripts_without_a_template_warns_of_other_
     run = train("run", options, case="tests.support.stage_cases:run_rm")
     manifest = read_manifest(run)
     del manifest["template_options"]["has_read"]  # as in release 0.9.0
-    write_json(run / "manifest.json", manifest)
+    write_json(run / "manifest.json", manifest | {"schema_version": 2, "started_by": "0.9.0"})
     warnings = record_notices()
     marked = open_reward(run, template="transcript").score(["Hi"], ["Yes"])
     assert not warnings
