@@ -6,6 +6,7 @@ The archives in tests/releases/ hold tiny runs that the releases themselves made
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from functools import partial
 from pathlib import Path
@@ -19,11 +20,9 @@ from rlhf_cli import __version__, api, cli
 from rlhf_cli.commands.browse.index import Index
 from rlhf_cli.commands.browse.page import Pages
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.distributed.checkpoint import saved_state
-from rlhf_cli.distributed.ranks import barrier, broadcast_object
-from rlhf_cli.options.schema import DataConfig, SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reporting.analysis.findings import read_findings
 from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses, training_files
 from rlhf_cli.reporting.metrics import read_metrics
@@ -31,8 +30,6 @@ from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.training.run.data.record import load_on_all_ranks
-from rlhf_cli.training.run.session import Run
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
 from tests.support.same_runs import timeless
@@ -274,26 +271,22 @@ def test_a_stored_adapter_for_images_keeps_its_loss_when_it_is_merged(rlhf, name
 
 
 @pytest.mark.parametrize(("release", "name"), runs("sft", "dolly", "solution", "rm", "dpo"))
-def test_supervised_runs_resume_on_their_original_tokens(rlhf, release, name):
+def test_supervised_runs_resume_with_their_weights_and_their_optimizer(rlhf, release, name):
     run_dir = Path("runs", name)
     stored_metrics = read_metrics(run_dir)
-    names, expected, tokens = names_in(run_dir), losses(run_dir), read_manifest(run_dir)["data"][0]["tokens"]
+    names = names_in(run_dir)
+    expected = losses(run_dir)
     rewind(run_dir)
 
     output = rlhf(name)
 
-    assert "step_00000002" in output
-    assert read_manifest(run_dir)["data"][0]["tokens"] == tokens
-    assert losses(run_dir) == as_stored(expected)
+    assert "resumed from step_00000002" in output
+    is_parsed_differently = (release, name) == ("0.1.0", "dolly")
+    assert bool(read_manifest(run_dir)["data_changes"]) == is_parsed_differently
+    assert (losses(run_dir) == as_stored(expected)) != is_parsed_differently
     if release not in UNNUMBERED:
         assert_same_metrics(read_metrics(run_dir), stored_metrics)
     assert names_in(run_dir) >= names
-
-
-@pytest.mark.parametrize("release", ["0.3.0"])
-def test_dpo_resumes_with_its_cached_reference(rlhf):
-    rewind(Path("runs/dpo"))
-    assert "reference: log-probabilities from the cache" in rlhf("dpo")
 
 
 @pytest.mark.parametrize(("release", "name"), runs("ppo", "grpo", "raft"))
@@ -377,20 +370,18 @@ def test_stored_evaluations_are_scored_again_with_todays_rules(sampled_scores, r
 @pytest.mark.parametrize(
     ("release", "name"), runs("kto", "distill", "sft_images", "grpo_images", "rm_head", "grpo_agent")
 )
-def test_runs_resume_on_their_cached_tokens_with_the_stored_metrics(rlhf, name):
+def test_runs_resume_with_the_stored_metrics(rlhf, name):
     run_dir = Path("runs", name)
     names = names_in(run_dir)
     expected = read_metrics(run_dir)
     if name == "kto":  # the stored 0.162 treats the responses to one prompt as independent
         expected[-1]["eval_rewards/auc_stderr"] = 0.17815
     (checkpoint,) = run_dir.glob("checkpoints/step_*")
-    entry = json.loads((run_dir / "data.json").read_text())["datasets"]["data"]["entry"]
     rewind(run_dir)
 
     output = rlhf(name)
 
     assert f"resumed from {checkpoint.name}" in output
-    assert f"tokens from the cache {Path('cache', entry).resolve()}" in output
     assert read_manifest(run_dir)["data_changes"] == []
     assert_same_metrics(read_metrics(run_dir), expected)
     assert names_in(run_dir) >= names
@@ -438,12 +429,11 @@ def test_an_interrupted_export_keeps_its_files(rlhf, name):
 
 
 @pytest.mark.parametrize("release", ["0.1.0"])
-def test_without_its_tokens_a_run_reports_the_corrected_data_once(rlhf):
+def test_a_run_reports_the_corrected_data_once(rlhf):
     """Release 0.1.0 did not read Dolly's `context`."""
     run_dir = Path("runs/dolly")
     before = read_manifest(run_dir)["data"][0]["tokens"]
     rewind(run_dir)
-    shutil.rmtree("cache")
 
     output = rlhf("dolly")
 
@@ -456,47 +446,36 @@ def test_without_its_tokens_a_run_reports_the_corrected_data_once(rlhf):
 
 
 @pytest.mark.parametrize("release", ["0.1.0"])
-def test_without_its_tokens_a_run_continues_on_rows_that_a_new_run_would_reject(rlhf):
+def test_a_run_continues_on_rows_that_a_new_run_would_reject(rlhf):
     rewind(Path("runs/solution"))
-    shutil.rmtree("cache")
-    assert "step_00000002" in rlhf("solution")
+    assert "because a new run would fail" in rlhf("solution")
 
 
 @pytest.mark.parametrize("release", ["0.3.0"])
-@pytest.mark.parametrize("is_cached", [True, False])
-def test_a_run_resumes_although_its_unchanged_file_is_now_parsed_differently(rlhf, is_cached):
+def test_a_run_resumes_although_its_unchanged_file_is_now_parsed_differently(rlhf):
     run_dir = Path("runs/sft")
     rewind(run_dir)
     record = run_dir / "data.json"
     record.write_text(record.read_text().replace('"kept": 32', '"kept": 31'))  # as if that release had skipped a row
-    if not is_cached:
-        shutil.rmtree("cache")
 
     output = rlhf("sft")
 
     assert "step_00000002" in output
-    assert ("original tokens" if is_cached else "31 -> 32 rows") in output
-    assert len(read_manifest(run_dir)["data_changes"]) == (0 if is_cached else 1)
+    assert "31 -> 32 rows" in output
+    assert len(read_manifest(run_dir)["data_changes"]) == 1
 
 
-@pytest.mark.distributed
-def test_original_tokens_are_used_only_if_every_node_has_them(ranks, tmp_path):
-    root = broadcast_object(tmp_path)
-    if ranks.is_main:
-        unpack("0.2.0", root)
-    barrier()
-    run = Run(None, root / "runs/dolly", ranks, None, None)
-    sources = read_manifest(run.run_dir)["data"]
-    opened = []
+@pytest.mark.parametrize("release", ["0.10.0"])
+def test_responses_in_flight_are_not_paired_with_other_prompts(rlhf):
+    run_dir = Path("runs/grpo_lag")
+    assert read_metrics(run_dir)[-1]["rollout/lag"] > 0
+    rewind(run_dir)
+    record = run_dir / "data.json"
+    record.write_text(record.read_text().replace('"kept": 12', '"kept": 11'))
 
-    def prepare(data, entry):
-        opened.append(entry is not None)
-        return PreparedText(None, None, sources, "digest", entry)
+    assert "11 -> 12 rows" in rlhf("grpo_lag")
 
-    for cache in "cache", "cache" if ranks.is_main else "empty":
-        load_on_all_ranks(run, "data", DataConfig(cache_dir=str(root / cache)), prepare)
-        barrier()
-    assert opened == [True, False]
+    assert read_metrics(run_dir)[-1]["rollout/lag"] == 0
 
 
 @pytest.mark.parametrize("release", ["0.2.0"])
@@ -513,12 +492,11 @@ def test_raft_does_not_pair_stored_responses_with_other_prompts(rlhf):
     assert all(row["prompt"].startswith("new ") for row in rows_of(run_dir / "samples/iteration_02/generated.jsonl"))
 
 
-@pytest.mark.parametrize("release", ["0.2.0"])
+@pytest.mark.parametrize("release", ["0.2.0", "0.4.0", "0.10.0"])
 def test_an_edited_file_is_not_taken_for_a_corrected_parser(rlhf):
     rewind(Path("runs/dolly"))
-    shutil.rmtree("cache")
     Path("dolly.jsonl").write_text(Path("dolly.jsonl").read_text().replace("cat", "dog"))
-    assert "(dolly.jsonl)" in rlhf("dolly", exit_code=2)
+    assert re.search(r"dolly\.jsonl has changed|has changed since .* \(dolly\.jsonl\)", rlhf("dolly", exit_code=2))
 
 
 @pytest.mark.parametrize("release", RELEASES)
