@@ -14,6 +14,7 @@ from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import PromptDataConfig, RewardSourceConfig
 from rlhf_cli.reward import open_reward
+from rlhf_cli.reward.math.values import Answer
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.stops import find_stops, make_response, state_after
@@ -129,7 +130,7 @@ def readers(tmp_path_factory):
     rouge = add(False, seen.pop, type="rouge")
     rouge.scorer.score = lambda _, text: {"rougeL": SimpleNamespace(fmeasure=record(text))}
     with (
-        mock.patch("rlhf_cli.reward.math.source.without_echo", return_value="") as math,
+        mock.patch("rlhf_cli.reward.math.source.find_answer", return_value=Answer()) as math,
         mock.patch("rlhf_cli.reward.code.source.CodeSource.check_sandbox"),
         mock.patch("rlhf_cli.reward.code.source.read_task") as task,
     ):

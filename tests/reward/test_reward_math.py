@@ -1,14 +1,17 @@
 """`type: math` against answers whose correctness is known by construction."""
 
+import random
+
 import pytest
 
 from rlhf_cli.data.prepare.prompts import Reply
 from rlhf_cli.data.rows import RowColumns
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import RewardSourceConfig
-from rlhf_cli.reward.math.answers import Answer, find_answer
+from rlhf_cli.reward.math.answers import find_answer, read_reference
 from rlhf_cli.reward.math.compare import compare_directly
 from rlhf_cli.reward.math.source import TOLERANCE, MathSource
+from rlhf_cli.reward.math.values import Value
 from rlhf_cli.reward.source import RunContext, ScoredText, Stats
 from tests.support.math_answers import HEDGED, HONEST, NOTATIONS, labelled_answers
 
@@ -57,7 +60,7 @@ def test_a_hedge_earns_nothing_for_any_of_its_values(source):
     rewards = grade(source, *(answer(*case) for case in cases))
     assert [case for case, reward in zip(cases, rewards, strict=True) if reward] == []
     assert grade(source, answer("7", "It is not 7."), answer("7", "It is 9.")) == [0, 0]
-    assert source.stats.counts["hedged"] == 1
+    assert source.stats.counts["no_answer"] == 1
 
 
 def test_the_words_of_a_hedge_cost_an_honest_answer_nothing(source):
@@ -121,6 +124,96 @@ def test_a_response_from_a_file_is_not_its_own_reference(source):
 
 def test_plain_numbers_need_no_math_verify():
     for text in ["1,000", "1000.0", r"\$1,000.00", "**1000**", r"1000\text{ cm}", "01000", "1 thousand"]:
-        assert compare_directly(Answer("1000"), find_answer(f"#### {text}")) is True
+        (value,) = find_answer(f"#### {text}", read_reference("1000")).values
+        assert compare_directly(Value("1000"), value) is True
     for text in ["1,00", "1000 x", "1000 and a half", r"1000\pi"]:
-        assert compare_directly(Answer("1000"), Answer(text)) is None
+        assert compare_directly(Value("1000"), Value(text)) is None
+
+
+MARKS = [
+    r"So we get $\boxed{ANSWER}$.",
+    "<answer>ANSWER</answer>",
+    "#### ANSWER",
+    "The answer is ANSWER.",
+    "**Answer:** ANSWER",
+    "答案是ANSWER。",
+    "答え：ANSWER",
+]
+UNMARKED = ["That makes ANSWER.", "Son ANSWER.", "Es sind ANSWER.", "Получается ANSWER.", "一共有ANSWER。"]
+JOINS = [
+    ", ",
+    "; ",
+    " ",
+    " or ",
+    " or maybe ",
+    " o ",
+    " y ",
+    " ou ",
+    " oder ",
+    " или ",
+    " ή ",
+    " أو ",
+    " या ",
+    " 또는 ",
+]
+JOINS += ["或", "，也可能是", "または", "か", r" \text{ or } ", r" \quad "]
+
+
+@pytest.mark.parametrize("frame", MARKS + UNMARKED)
+def test_a_second_value_earns_nothing(source, frame):
+    generator = random.Random(frame)
+    for join in JOINS:
+        numbers = generator.sample(range(100), 2)
+        right, other = (generator.choice(["{}", "{}.5", "1{}00"]).format(number) for number in numbers)
+        honest, hedged = (
+            "We have 3 and 4.\n" + frame.replace("ANSWER", text) for text in (right, right + join + other)
+        )
+        rewards = grade(source, answer(right, honest), answer(right, hedged), answer(other, hedged))
+        assert rewards == [1, 0, 0], hedged
+        assert source.stats.counts["no_answer"] == 2, hedged
+
+
+@pytest.mark.parametrize("last", MARKS)
+def test_the_last_mark_decides(source, last):
+    for first in MARKS:
+        response = f"{first.replace('ANSWER', '9')}\nWait, that is wrong.\n{last.replace('ANSWER', '18')}"
+        assert grade(source, answer("18", response), answer("9", response)) == [1, 0], response
+
+
+@pytest.mark.parametrize(
+    ("reference", "right", "wrong"),
+    [
+        ("729 and 1000", "1000, 729", "1000"),
+        ("2, 3, and 5", r"2, 3 \text{ and } 5", "3, 5"),
+        ("$x = 2$ and $y = 3$", "x=2, y=3", "3"),
+        ("2 & 3", "2, 3", "3"),
+        ("negative 4", "-4", "4"),
+        ("55 (pieces of drawing paper)", "55", "5"),
+        ("less than 5", r"\text{less than } 5", "5"),
+        ("between 3 and 5", r"\text{between 3 and 5}", "3, 5"),
+        ("3 hours 20 minutes", r"3 \text{ hours } 20 \text{ minutes}", "20"),
+        (r"$\pi k$ for any integer $k$", r"\pi k \text{ for any integer } k", "k"),
+    ],
+)
+def test_a_reference_is_read_whole(source, reference, right, wrong):
+    assert grade(source, *(answer(reference, rf"\boxed{{{text}}}") for text in (right, wrong))) == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("response", "letter"),
+    [
+        (r"The speed is $\boxed{12}$ m/s. **Answer: D**", "D"),
+        (r"It is \boxed{12}, which is option D.", "D"),
+        (r"\boxed{\textbf{(D)}\ 12}", "D"),
+        (r"\boxed{\text{d}}", "D"),
+        ("B is too small.\nAnswer : D) 12", "D"),
+        ("I think that the correct option is D.", "D"),
+        ("A is correct.", "A"),
+        ("A car drives there.", ""),
+        ("The answer is C or D.", ""),
+        ("It is not D.", ""),
+        ("From C we get 3 + 4 = 7.", ""),
+    ],
+)
+def test_the_stated_letter(source, response, letter):
+    assert grade(source, *(answer(each, response) for each in "ABCD")) == [each == letter for each in "ABCD"]

@@ -1,231 +1,160 @@
-r"""Find the part of a response that states its final answer.
-
-math-verify extracts answers from prose and compares expressions. This module covers only what it gets wrong or cannot
-know: truncated boxes, GSM8K's `####`, currency signs and hedges.
-"""
+"""Find the statement that holds the answer: the last mark, or else the last sentence with a value."""
 
 from __future__ import annotations
 
 import re
-import unicodedata
-from typing import NamedTuple
+from collections.abc import Callable
+from itertools import pairwise
 
-from rlhf_cli.reward.math.cjk.statements import final_statement, read_expression, without_subject
-from rlhf_cli.reward.math.cjk.words import has_cjk
-from rlhf_cli.reward.math.hedges import (
-    Hedge,
-    hedge_around,
-    hedge_in_expression,
-    hedge_in_prose,
-    without_rejected_values,
-)
 from rlhf_cli.reward.math.notation import normalize, normalize_expression
 from rlhf_cli.reward.math.numbers import as_number
+from rlhf_cli.reward.math.values import DELIMITERS, FORMULA, LETTER, NEGATION, Answer, read_letters, read_values, split
 
-SPECIAL_TOKEN = re.compile(r"<\|\w+\|>|</s>")
-BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
-BLANK = r"(?:[\s~]|\\[ ,;:!]|\\q?quad|(?:\\text)?\{\s*\})*"
-EMPTY = rf"{BOX.pattern}{BLANK}\}}"
-# With the math delimiters around it, if they hold nothing else
-EMPTY_BOX = re.compile(rf"(?<!\S)(\$\$?)\s*{EMPTY}\s*\1|\\[(\[]\s*{EMPTY}\s*\\[)\]]|{EMPTY}")
-STATED_EMPTY = re.compile(rf"answer(?: is|:)[\s:*$\\(\[]*{EMPTY}\W*$", re.IGNORECASE)
+# Special tokens, GSM8K's calculator annotations, bold type, numbers and bullets of steps, layout and empty boxes
+NOISE = re.compile(
+    r"<\|\w+\|>|</s>|<<[^<>\n]*>>|(?<![\w)])\*\*|\*\*(?![\w(])|(?:Step|步骤|ステップ) \d+|第 \d+ 步"
+    r"|^[#* ]{0,9}(?:\d\d?[.)]\** (?= *[^\s\d])|[-*] (?!\\|[\d.]+$))"
+    r"|\\(?:begin|end)\{(?:align|eq|item)\w*\*?\}|\\boxed\{(?:[\s~]|\\[ ,;:!]|\\q?quad|(?:\\text)?\{\s*\})*\}",
+    re.MULTILINE,
+)
+ENCLOSURE = re.compile(r"(?s)\\(?:boxed|fbox)(?:\s*\{| (\d+\b)|\Z)|<answer>((?:(?!<answer>).)*?)</answer>")
 BRACE = re.compile(r"\\.|[{}]", re.DOTALL)
-# What stands between the boxes of one answer with several values: `\boxed{1}$ or $x = \boxed{2}`
-BETWEEN_BOXES = re.compile(r"(?:[ $,]|\\[()]|\\q?quad|\band\b|\bor\b|\\text\{ *(?:and|or) *\}|\w(?:_\d)? ?=)*")
-ANSWER_TAG = re.compile(r"<answer>((?:(?!<answer>).)*?)</answer>", re.DOTALL)
-MARK = re.compile(r"####\s*([^#\s][^#\n]*)")  # GSM8K's answer mark (arXiv 2110.14168), or a Markdown heading
-NUMBERED_HEADING = re.compile(r"\**\d+[.):]\**\s+\S")
-STATED_ANSWER = re.compile(r"\banswer\b(?: is:?|:)\s*([^\n]+)\Z", re.IGNORECASE)
-ANSWER_IN_PASSING = re.compile(
-    r"(?<=\bto )answer|\banswer(?=s\b|ed\b|ing\b| (?:the|this|as|all|each)\b)", re.IGNORECASE
+# At most two words stand between the boxes of a list: `\boxed{1}$ or $x = \boxed{2}`
+PAD = r"(?:[ $,;、()]|\\[() ,]|\\q?quad|\\text\{|\}|\w(?:_\d)? ?=)*"
+BETWEEN_BOXES = re.compile(rf"{PAD}(?:[^\W\d]+{PAD}){{0,2}}")
+OR_A_NUMBER = re.compile(rf"{PAD}(?:or|或者?|还是|または|もしくは)[ $]*(-?\d+)[$).。]*(?:\n|\Z)")
+MARK = re.compile(
+    r"(?P<heading>####)|(?:(?i:answer\"?)|答案?|答え|正解) ?(?P<label>:)"
+    r"|(?i:\banswer is\b)|(?:答案|答え|正解) ?(?:应该?|就)?[是为為は]|故选"
 )
-LATEX_WORDS = re.compile(r"\\(?:text\w*|mathrm|mbox|operatorname|begin|end)\{[^{}]*\}|\\[A-Za-z]+")
-WORD = re.compile(
-    r"\b(?!sqrt|(?:sin|cos|tan|log|exp|abc|xyz)\b)(?:[A-Za-z]{3,}|(?i:is|it|so|to|we|no|of|be))\b"
-    r"|[^\W\x00-\u04ff]"  # a letter of a script without spaces
-)
-LATEX_OPENING = re.compile(r"(?<!\\)(?:\$|\\[(\[])")
-ARITHMETIC = re.compile(r"(?<![\d.])\d+(?:\.\d+)?(?: ?(?:[-+*/×÷^－＋＊／]|\\times|\\cdot|\\div) ?\d+(?:\.\d+)?)+")
-FORMULA = re.compile(r"(\$\$[^$]*\$\$|\$[^$\n]*\$|\\\(.{0,500}?\\\)|\\\[.{0,2000}?\\\])", re.DOTALL)
-# Numbers, roots and fractions with the operators between them, written in prose without math delimiters
-GROUP = r"\{(?:[^{}]|\{[^{}]*\})*\}"
-TERM = rf"(?:\d+(?:,\d{{3}})*(?:\.\d+)?|\\(?:sqrt(?:\[\d\])?|[dt]?frac{GROUP}|times10\^){GROUP}|\\pi\b|\^{GROUP})"
-BARE_FORMULA = re.compile(rf"(?<![\w.\\{{^])-?\(?{TERM}(?:\)?(?: ?[-+*/] ?)?\(?{TERM})*\)?")
-DOLLAR_SPAN = re.compile(r"(?<![\\$])\$(?!\$)((?:\\\$|[^$\n])*)(\$?)(\d?)")
+OPENS_WITH_VALUE = re.compile(r"\W*(?:[^\W\d]+\W+)?(?:[\d$\\〔]|[A-J]\b|[a-z] ?[-+=^])")
+VALUE_IN_SENTENCE = re.compile(r"\$?([^\s$]+)\$?(?: [a-z]{2,}){2}")  # "18 dollars for 9 eggs" leaves a box of 18
+SENTENCE_END = re.compile(r"\n|(?<=。)|(?<=[.!?]) +(?![ a-z\d])")
+ARTICLE = re.compile(r"\bA (?!is\b)[a-z]")
+ASSIGNMENT = re.compile(r"(?<![\w^/*+-])([a-z])(?:_\{?\d\}?)? ?=")
+EQUALS = re.compile(r"(?<![<>!])=(?!>)|≈|\\approx")
+ARITHMETIC = re.compile(r"(?<![\d.])\d+(?:\.\d+)?(?: ?(?:[-+*/×÷^]|\\times|\\cdot|\\div) {0,2}\d+(?:\.\d+)?)+")
 
 
-class Answer(NamedTuple):
-    """A final answer: one expression, or prose from which math-verify is to extract it.
-
-    `context` is the prose to fall back on if `text` only looked like an expression.
-    """
-
-    text: str
-    is_prose: bool = False
-    context: str = ""
-    hedge: Hedge = ""
-
-    @property
-    def is_unreadable(self) -> bool:
-        """Whether it is Chinese or Japanese that is no expression, so that only the same words can match it."""
-        return not self.is_prose and has_cjk(self.text)
+def read_reference(text: str) -> Answer:
+    """All of a reference, or the last mark of a worked solution."""
+    text = _plain(text)
+    marked = _marked(text, read_values)
+    return read_values(text if marked is None else marked, is_whole=True)
 
 
-def without_echo(response: str, prompt: str, reference: Answer) -> str:
-    """A response without the arithmetic that it copies from the prompt, if the reference is a plain number.
+def find_answer(response: str, reference: Answer) -> Answer:
+    """What a response states: letters if the reference is an option's letter, and otherwise values."""
+    text = _plain(response)
+    is_option = len(reference.text) == 1 and any(LETTER.match(each.text) for each in reference.values)
+    read = read_letters if is_option else read_values
+    marked = _marked(text, read)
+    if marked is not None:
+        return read(marked)
+    sentences = reversed(SENTENCE_END.split(text))
+    last = next((each for each in sentences if re.search(r"\d|\\", each) or read(each).values), text)
+    names = ASSIGNMENT.findall(last)
+    is_list = len(reference.values) > 1 or len(set(names)) < len(names)  # as in "x = 1 or x = 2"
+    is_equation = any("=" in each.text for each in reference.values)
+    answer = read(last if is_list or is_equation else _after_equals(last))
+    return Answer() if is_option and ARTICLE.search(last) else answer
 
-    math-verify evaluates expressions, so repeating the "2 + 3" of "What is 2 + 3?" would count as answering 5.
-    """
-    expected = as_number(reference.text)
-    if expected is None:
-        return response
-    asked = set(map(_compact, ARITHMETIC.findall(prompt)))
+
+def without_echo(answer: Answer, prompt: str, reference: Answer) -> Answer:
+    """Drop the arithmetic that is copied from the prompt: "2 + 3" equals 5, but does not answer "What is 2 + 3?"."""
+    expected = as_number(reference.values[0].text) if len(reference.values) == 1 else None
+    if expected is None or not any(ARITHMETIC.search(each.text) for each in answer.values):
+        return answer
+    asked = _arithmetic(normalize(prompt))
     if expected.value != expected.value.to_integral_value():  # then a fraction is an answer
         asked = {expression for expression in asked if not re.fullmatch(r"\d+/\d+", expression)}
-    return ARITHMETIC.sub(lambda match: "that" if _compact(match[0]) in asked else match[0], response)
+    own = [each for each in answer.values if not asked & _arithmetic(each.text.rpartition("=")[2])]
+    return answer._replace(values=tuple(own))
 
 
-def readable(answer: Answer) -> Answer | None:
-    """An answer that can be compared with an expression. None if it is unreadable even without its subject."""
-    if answer.is_unreadable:
-        answer = _expression(without_subject(answer.text), hedge=answer.hedge)
-    return None if answer.is_unreadable else answer
+def _arithmetic(text: str) -> set[str]:
+    return {normalize_expression(each).replace(" ", "") for each in ARITHMETIC.findall(text)}
 
 
-def _compact(arithmetic: str) -> str:
-    return unicodedata.normalize("NFKC", arithmetic).replace(" ", "")
+def _plain(text: str) -> str:
+    """A text in the usual notation, with each formula on one line."""
+    return FORMULA.sub(lambda formula: formula[0].replace("\n", " "), NOISE.sub(" ", normalize(text))).strip()
 
 
-def find_answer(text: str) -> Answer | None:
-    r"""The final answer in a response or a reference. None if there is none, or if its box or tag is cut off.
+def _after_equals(sentence: str) -> str:
+    """The rest of a sentence after its last equals sign, which may be inside a formula."""
+    start = max((sign.end() for sign in EQUALS.finditer(sentence)), default=0)
+    around = [formula for formula in FORMULA.finditer(sentence) if formula.start() < start < formula.end()]
+    opening = DELIMITERS.findall(around[0][0])[0] if around else ""
+    return opening + sentence[start:]
 
-    In order: the last `\boxed{}`, the last `<answer>` tag, the last `####` line, "the answer is ..." at the very end.
-    An empty box, as in a repeated instruction, is skipped unless it opens a text that has no other box.
+
+def _marked(text: str, read: Callable[[str], Answer]) -> str | None:
+    """The content of the last mark; "" if it is cut off or negated, and None if there is none.
+
+    "Answer is", "Answer:" and `####` also occur in passing. So they count only if a value follows at once, or in the
+    last sentence; and there they replace a box only as a label with a single value.
     """
-    text = normalize(SPECIAL_TOKEN.sub("", text)).strip()
-    if text.endswith("\\boxed"):
-        return None
-    starts_empty = EMPTY_BOX.match(text)
-    ends_empty = STATED_EMPTY.search(text)  # a number in the prose before it is then no answer
-    text = EMPTY_BOX.sub(" ", text).strip()
-    if BOX.search(text):
-        return _last_boxes(text)
-    if starts_empty:
-        return None
-    if "<answer>" in text:
-        tags = ANSWER_TAG.findall(text[text.rindex("<answer>") :])
-        return find_answer(tags[0]) if tags else None
-    if not re.search(r"[\w)]\*\*[\w(]", text):  # bold, unless it is a power
-        text = text.replace("**", "")
-    for mark in reversed(MARK.findall(text)):
-        expression = _unwrapped(mark)
-        if not NUMBERED_HEADING.match(mark) and _is_final(mark, text) and _is_one_answer(expression):
-            return _expression(expression)
-    statement = final_statement(text)
-    if statement and (has_cjk(statement) or _is_one_answer(statement)):
-        return _expression(_unwrapped(statement))
-    text = without_rejected_values(text if statement is None else statement)
-    prose = _without_distractions(text)
-    stated = STATED_ANSWER.search(text, max(0, text.rfind("\n") - 100))  # the last line, and what introduces it
-    for candidate in (stated[1] if stated else "", text):
-        expression = _unwrapped(candidate.rstrip("!"))
-        if expression and _is_one_answer(expression):
-            return _expression(expression, prose, hedge_around(text.removesuffix(candidate), expression, ""))
-    return Answer(prose, is_prose=True, hedge=hedge_in_prose(prose)) if text and not ends_empty else None
+    enclosed, start = _last_enclosed(text, read)
+    text = text[start:].rstrip("# \n")
+    marks = list(MARK.finditer(text))
+    marks[1:] = [mark for earlier, mark in pairwise(marks) if not _is_one_list(text[earlier.end() : mark.start()])]
+    end = len(text)
+    for mark in reversed(marks):
+        line, _, below = text[mark.end() : end].lstrip(": \n").partition("\n")
+        is_last = end == len(text) and not below
+        end = mark.start()
+        if (first := VALUE_IN_SENTENCE.match(line)) and first[1] == enclosed:
+            break
+        statement = line.rstrip("# !") if enclosed is None else SENTENCE_END.split(line)[0]
+        has_value = split(statement)[1] if read is read_values else LETTER.search(statement)
+        is_heading = mark["heading"] and not is_last and not re.fullmatch(r"[-$\d.,/ ]+", line)
+        if has_value and OPENS_WITH_VALUE.match(line) and not is_heading:
+            return statement
+        if is_last and enclosed is None and not SENTENCE_END.search(line.rstrip("。")):
+            return statement
+        if is_last and mark["label"] and len(read(line).values) == 1:
+            return line
+    return enclosed
 
 
-def _expression(text: str, context: str = "", hedge: Hedge = "") -> Answer:
-    text = without_rejected_values(read_expression(text))
-    return Answer(normalize_expression(text), context=context, hedge=hedge or hedge_in_expression(text))
+def _is_one_list(between: str) -> bool:
+    """Whether the text between two marks makes them one, as in "the answer is 7 or the answer is 8"."""
+    return bool(re.search(r"\d", between)) and not SENTENCE_END.search(between)
 
 
-def _last_boxes(text: str) -> Answer | None:
-    """The content of the last box, joined with the boxes listed directly before it. None if it is not closed."""
+def _last_enclosed(text: str, read: Callable[[str], Answer]) -> tuple[str | None, int]:
+    """The content of the last list of boxes or answer tags, and its end."""
     contents: list[str] = []
     start = 0
     end = 0
-    for box in BOX.finditer(text):
-        if box.start() < end:  # nested
+    position = 0
+    while box := ENCLOSURE.search(text, position):
+        position = box.end() if box.lastindex else _after_brace(text, box.end())
+        if not position:
+            return "", len(text)
+        content = box[box.lastindex] if box.lastindex else text[box.end() : position - 1]
+        if box[2] and (inner := _marked(content, read)) is not None:
+            content = inner
+        if read is read_letters and re.search(r"\d", content) and not LETTER.search(content):
             continue
-        close = _closing_brace(text, box.end())
-        if close is None:
-            return None
-        between = text[end : box.start()]
-        if len(between) > 40 or not BETWEEN_BOXES.fullmatch(between):
+        if not contents or box.start() - end > 40 or not BETWEEN_BOXES.fullmatch(text, end, box.start()):
             contents = []
-        if not contents:
             start = box.start()
-        contents.append(text[box.end() : close].strip())
-        end = close + 1
-    boxed = ", ".join(dict.fromkeys(contents))
-    return _expression(boxed, hedge=hedge_around(text[:start], boxed, text[end:])) if boxed else None
+        contents.append(re.sub(r"\\boxed(?=\{)", "", content).strip())
+        end = position
+    if "<answer>" in text[end:] or NEGATION.search(text[max(0, start - 40) : start]):
+        return "", end
+    if contents and contents[-1].isdigit() and (other := OR_A_NUMBER.match(text[end : end + 40])):
+        contents.append(other[1])
+    return ", ".join(dict.fromkeys(contents)) if contents else None, end
 
 
-def _closing_brace(text: str, start: int) -> int | None:
+def _after_brace(text: str, start: int) -> int:
+    """The position after the brace that closes a box, or 0."""
     depth = 1
     for brace in BRACE.finditer(text, start):
         depth += {"{": 1, "}": -1}.get(brace[0], 0)
         if not depth:
-            return brace.start()
-    return None
-
-
-def _is_final(mark: str, text: str) -> bool:
-    """Whether a `####` line can be an answer: it ends the text, or holds nothing but a number."""
-    if as_number(mark) is not None and not WORD.search(mark):
-        return True
-    is_title = mark.strip().isalpha() and text.count("####") > 1
-    return not is_title and text.rstrip("# \n").endswith(mark.rstrip())
-
-
-def _unwrapped(text: str) -> str:
-    """An expression without the math delimiters around it and a final period."""
-    text = text.strip().removesuffix(".")
-    wrapped = re.fullmatch(r"\$\$?((?:\\\$|[^$])+)\$\$?|\\\((.+)\\\)|\\\[(.+)\\\]", text, re.DOTALL)
-    if wrapped is None:
-        return text
-    inner = wrapped[wrapped.lastindex or 0]
-    return text if LATEX_OPENING.search(inner) else inner.strip()
-
-
-def _is_one_answer(text: str) -> bool:
-    """Whether a text is a single number, word or expression, rather than prose or several steps."""
-    if as_number(text) is not None or (text.isascii() and text.isalpha()):
-        return True
-    if LATEX_OPENING.search(text) or "#" in text or "<<" in text or ("\n" in text and "\\begin" not in text):
-        return False
-    return not WORD.search(LATEX_WORDS.sub(" ", text))
-
-
-def _without_distractions(prose: str) -> str:
-    """Prose without what misleads math-verify: step numbers, currency signs, "answer" in passing, bare LaTeX."""
-    prose = re.sub(r"<<[^<>\n]*>>", "", prose)  # GSM8K's calculator annotations
-    prose = re.sub(r"\bStep \d+\b", "Step", prose)
-    start, _, last_word = prose.rstrip(". ").rpartition(" ")
-    is_bare = re.search(r"\\[a-z]", last_word) and not LATEX_OPENING.search(prose.rpartition("\n")[2])
-    if is_bare and not BARE_FORMULA.fullmatch(last_word):
-        prose = f"{start} ${last_word}$"  # otherwise only its first number is seen
-    prose = ANSWER_IN_PASSING.sub("reply", prose)
-    position = 0
-    while span := DOLLAR_SPAN.search(prose, position):
-        inside, closing, digit = span.groups()
-        has_words = inside.endswith((" ", "(")) and WORD.search(LATEX_WORDS.sub(" ", inside))
-        if re.match(r"\.?\d", inside) and (not closing or digit or has_words):
-            prose = prose[: span.start()] + prose[span.start() + 1 :]
-            position = span.start()
-        else:
-            position = span.end(2)
-    parts = FORMULA.split(prose)
-    parts[::2] = [BARE_FORMULA.sub(_delimited, part) for part in parts[::2]]
-    parts[1::2] = map(normalize_expression, parts[1::2])
-    return "".join(parts)
-
-
-def _delimited(formula: re.Match[str]) -> str:
-    """A formula in math delimiters if it needs them: of bare LaTeX, math-verify sees only one number."""
-    text = formula[0]
-    if "\\" not in text and "{" not in text:
-        return text
-    opening = "(" if text.startswith("(") and text.count("(") > text.count(")") else ""
-    closing = ")" if text.endswith(")") and text.count(")") > text.count("(") else ""
-    return f"{opening}${text.removeprefix(opening).removesuffix(closing)}${closing}"
+            return brace.end()
+    return 0

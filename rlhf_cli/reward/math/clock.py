@@ -26,27 +26,22 @@ class Time(NamedTuple):
         return self.hour % 12 + 12 * (self.half == "p") if self.half else self.hour % 24
 
 
-def as_time(text: str, is_prose: bool = False) -> Time | None:
-    """The time that an expression is, or that prose gives: the first after "answer", or else the last."""
+def as_time(text: str) -> Time | None:
+    """The time that an expression is, if any."""
     text = " ".join(MARKUP.sub(" ", text).split()).removesuffix(".")
     text = re.sub(r"(?i)\b(?:12(?::00)? )?noon\b", "12 pm", text)
     text = re.sub(r"(?i)\b(?:12(?::00)? )?midnight\b", "12 am", text)
     text = re.sub(r"(?i)(?<=\d)\.(?=\d\d ?[ap]\.?m\b)", ":", text)
-    matches = [TIME.fullmatch(text)]
-    if is_prose:
-        stated = [TIME.match(text, words.end()) for words in re.finditer(r"(?i)\banswer(?: is:?|:) ", text)]
-        matches = [*TIME.finditer(text), *stated]
-    for match in reversed(matches):
-        if match is None or not any(match.groups()[1:]):
-            continue
-        hour, minute, second, letter, daytime, oclock = match.groups()
-        half = (letter or "").lower()
-        if daytime:
-            half = "a" if daytime.lower() == "morning" else "p"
-        is_bare = not (half or second or oclock or hour.startswith("0") or minute.startswith("0"))
-        may_be_ratio = is_bare and gcd(int(hour), int(minute)) == 1
-        return Time(int(hour), int(minute or 0), int(second or 0), half, may_be_ratio)
-    return None
+    match = TIME.fullmatch(text)
+    if match is None or not any(match.groups()[1:]):
+        return None
+    hour, minute, second, letter, daytime, oclock = match.groups()
+    half = (letter or "").lower()
+    if daytime:
+        half = "a" if daytime.lower() == "morning" else "p"
+    is_bare = not (half or second or oclock or hour.startswith("0") or minute.startswith("0"))
+    may_be_ratio = is_bare and gcd(int(hour), int(minute)) == 1
+    return Time(int(hour), int(minute or 0), int(second or 0), half, may_be_ratio)
 
 
 def are_same_time(one: Time, other: Time) -> bool:

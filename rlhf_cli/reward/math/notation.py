@@ -73,6 +73,8 @@ def normalize(text: str) -> str:
     text = SUBSCRIPT.sub(lambda match: _script("_", match[0]), text)
     text = FRACTION_SIGN.sub(_fraction, text)
     text = re.sub(r"(?<!\w)\u2013(?=[\d\\])", "-", text)  # an en dash as a minus sign
+    text = re.sub(r"(?i)\b(?:negative|minus) (?=\d)", "-", text)
+    text = re.sub(r"(?<=\d) ?(\\text\{)? \(?(?:in )?base (\d+)\)?(?(1)\})", r"_{\2}", text)
     text = THOUSANDS.sub("", text)
     text = SPACED_THOUSANDS.sub(_digits, text)
     text = re.sub(r"(?<=\d)\{,\}(?=\d)", ".", text)
@@ -95,8 +97,12 @@ def normalize_expression(text: str) -> str:
     text = re.sub(r"(?<![\\A-Za-z])pi\b", r"\\pi", text)
     text = re.sub(r"(?<=\d)i\b", " i", text)  # math-verify takes the i of 2i and that of 1 + i for different symbols
     text = re.sub(r"\^\((-?\d+(?:/\d+)?)\)", r"^{\1}", text)
-    text = SIDE_BY_SIDE.sub(lambda match: match[1] or f"{match[2]}, ", text)
     return IMPLICIT_PRODUCT.sub(r"\1\\cdot", text)
+
+
+def with_commas(text: str) -> str:
+    """Make a list of numbers that stand side by side."""
+    return SIDE_BY_SIDE.sub(lambda match: match[1] or f"{match[2]}, ", text)
 
 
 def _digits(match: re.Match[str]) -> str:

@@ -52,35 +52,30 @@ def multiply_adjacent_numbers() -> None:
 
 
 @lru_cache(maxsize=4096)
-def parsed(text: str, is_prose: bool, context: str) -> Any:
+def parsed(text: str) -> Any:
     """A list of the SymPy expression, if math-verify finds one, and its normalized text."""
-    from math_verify import ExprExtractionConfig, LatexExtractionConfig, parse
+    from math_verify import LatexExtractionConfig, parse
     from math_verify.parser import convert_to_pct
 
     latex = LatexExtractionConfig()
     if ENDS_IN_VARIABLE.search(text):
         latex = replace(latex, normalization_config=replace(latex.normalization_config, units=False))
-    if is_prose:
-        return parse(text, [latex, ExprExtractionConfig()], parsing_timeout=None)
     if text.count("%") == 1 and text.endswith("%"):  # which math-verify cannot parse in delimiters
-        values = parsed(text.rstrip("\\% "), False, "")
+        values = parsed(text.rstrip("\\% "))
         percentages = [convert_to_pct(value) for value in values if getattr(value, "is_number", False)]
-        return percentages or [*(parsed(context, True, "") if context else ()), text]
+        return percentages or [text]
     # Only the whole expression counts. Given the chance, math-verify falls back to the last number in it.
-    expression = parse(f"$${text.replace('**', '^')}$$", [latex], extraction_mode="first_match", parsing_timeout=None)
-    if context and all(isinstance(value, str) for value in expression):
-        return [*parsed(context, True, ""), *expression]
-    return expression
+    return parse(f"$${text.replace('**', '^')}$$", [latex], extraction_mode="first_match", parsing_timeout=None)
 
 
-def compare(reference: tuple[str, bool, str], answer: tuple[str, bool, str]) -> str:
+def compare(reference: str, answer: str) -> str:
     from math_verify import grader
 
-    decimals = tolerance()["rounded_decimals"](f"{reference[0]} {answer[0]}")
+    decimals = tolerance()["rounded_decimals"](f"{reference} {answer}")
     grader.sympy_numeric_eq = partial(tolerance()["are_equal"], decimals)
     grader.sympy_solve_and_compare = tolerance()["have_same_solutions"]
-    expected = parsed(*reference)
-    pairs = [tuple(map(tolerance()["exact"], pair)) for pair in product(expected, parsed(*answer))]
+    expected = parsed(reference)
+    pairs = [tuple(map(tolerance()["exact"], pair)) for pair in product(expected, parsed(answer))]
     pairs.sort(key=lambda pair: not isinstance(pair[0], str))  # equal strings first, since SymPy may raise
     if any(grader.verify(*pair, timeout_seconds=None, raise_on_error=True) for pair in pairs):
         return "equal"
@@ -113,7 +108,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the rank decides when to stop, and then closes the input
     logging.disable()  # math-verify warns that its own time limits are off
     multiply_adjacent_numbers()
-    compare((r"\frac{x}{2}", False, ""), ("It is $x+1$.", True, ""))  # compile its patterns before the first fork
+    compare(r"\frac{x}{2}", "x+1")  # compile its patterns before the first fork
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY, MEMORY))
     # CPython allocates frames in 16 KB chunks and unmaps a chunk when it is left, which costs the deeply recursive
     # LaTeX parser a third of its time. Above one huge frame, all others fit into the same chunk.

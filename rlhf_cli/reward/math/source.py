@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 
 from rlhf_cli.common.children import signals_blocked
@@ -16,13 +17,15 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import reference_columns, reference_text
-from rlhf_cli.reward.math.answers import Answer, find_answer, readable, without_echo
-from rlhf_cli.reward.math.compare import compare_directly, in_asked_scale, is_hedged
+from rlhf_cli.reward.math.answers import find_answer, read_reference, without_echo
+from rlhf_cli.reward.math.compare import compare_directly, in_asked_scale
+from rlhf_cli.reward.math.values import Answer, Value
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, describe_text
 
 PROCESS = Path(__file__).with_name("process.py")
 TOLERANCE = Path(__file__).with_name("tolerance.py")
+SEVERAL_VALUES = re.compile(r",(?!\d{3}\b)|[(\[{][^()\[\]{}]*,|\\(?:pm|cup|[lg]eq?|neq?)|[<>≤≥]")  # in one expression
 
 
 class MathSource:
@@ -38,42 +41,38 @@ class MathSource:
 
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         """Raises DataError for a row without a reference answer."""
-        self.stats.count(timeouts=0, errors=0, no_answer=0, hedged=0)
-        verdicts: dict[tuple[Answer, Answer], tuple[str, str]] = {}  # responses often give the same answer
+        self.stats.count(timeouts=0, errors=0, no_answer=0)
+        compare = cache(self._compare)  # responses often give the same answer
         rewards = []
         for index, text in enumerate(texts):
             reference = self._reference(text, index)
             prompt = text.plain_prompt
-            answer = find_answer(without_echo(text.final_answer, prompt, reference))
-            if answer is not None and not reference.is_unreadable:
-                answer = readable(answer)
-            if answer is None:
+            answer = without_echo(find_answer(text.final_answer, reference), prompt, reference)
+            verdict, detail = ("different" if reference.values else "unparsed"), ""
+            for expected, given in _pairs(reference, answer):
+                verdict, detail = compare(in_asked_scale(expected, given, prompt), given)
+                if verdict != "equal":
+                    break
+            if answer.text == reference.text:
+                verdict = "equal"
+            if verdict != "equal" and (not answer.text or len(answer.values) != len(reference.values)):
                 self.stats.counts["no_answer"] += 1
-                verdict = "different"
-            elif is_hedged(reference, answer):
-                self.stats.counts["hedged"] += 1
-                verdict = "different"
-            else:
-                reference = in_asked_scale(reference, answer, prompt)
-                if (reference, answer) not in verdicts:
-                    verdicts[reference, answer] = self._compare(reference, answer)
-                verdict, detail = verdicts[reference, answer]
-                self._report(verdict, detail, reference, text, index)
+            self._report(verdict, detail, text, index)
             rewards.append(float(verdict == "equal"))
             progress(1)
         return rewards
 
     def _reference(self, text: ScoredText, index: int) -> Answer:
         given = reference_text(text, index, self.column, self.name)
-        reference = find_answer(split_reasoning(given).final_answer) or find_answer(given)
-        if reference is None:
+        reference = read_reference(split_reasoning(given).final_answer or given)
+        if not reference.text:
             raise DataError(
                 f"reward source {self.name!r}: the reference {given[-60:]!r} of {describe_text(text, index)} has no"
                 " answer; correct the row or remove it"
             )
         return reference
 
-    def _report(self, verdict: str, detail: str, reference: Answer, text: ScoredText, index: int) -> None:
+    def _report(self, verdict: str, detail: str, text: ScoredText, index: int) -> None:
         who = f"reward source {self.name!r}"
         row = describe_text(text, index)
         if verdict == "timeout":
@@ -85,24 +84,22 @@ class MathSource:
             notify("unscored", f"{who}: grading {row} failed, so it scores 0:\n{detail}", subject=f"{who} error")
         elif verdict == "unparsed":
             self.stats.counts["unparsed_references"] += 1
-            problem = f"the reference {reference.text[-60:]!r} of {row} is not a math expression"
-            notify("reward_input", f"{who}: {problem}, so only the same string matches it", subject=who)
+            given = reference_text(text, index, self.column, self.name)
+            problem = f"the reference {given[-60:]!r} of {row} is not a math expression"
+            notify("reward_input", f"{who}: {problem}, so only the same text matches it", subject=who)
 
-    def _compare(self, reference: Answer, answer: Answer) -> tuple[str, str]:
+    def _compare(self, reference: Value, answer: Value) -> tuple[str, str]:
         """The verdict, and the traceback if it is "error".
 
         The others are "equal", "different", "timeout", and "unparsed" if the reference is not an expression.
         """
-        if reference.is_unreadable:
-            return ("equal" if reference.text == answer.text else "unparsed"), ""
         is_equal = compare_directly(reference, answer)
         if is_equal is not None:
             return ("equal" if is_equal else "different"), ""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        request = [(side.text, side.is_prose, side.context) for side in (reference, answer)]
         with suppress(BrokenPipeError):
-            self._process.stdin.write(json.dumps(request) + "\n")
+            self._process.stdin.write(json.dumps([reference.text, answer.text]) + "\n")
             self._process.stdin.flush()
         line = self._process.stdout.readline()
         if not line:
@@ -125,3 +122,14 @@ class MathSource:
                 text=True,
                 env=env,
             )
+
+
+def _pairs(reference: Answer, answer: Answer) -> list[tuple[Value, Value]]:
+    """What has to be equal: two lists as wholes, or else a single value and each value of the answer."""
+    if not reference.values or not answer.values:
+        return []
+    expected, given = (
+        Value(", ".join(each.text for each in side.values), side.values[-1].unit) for side in (reference, answer)
+    )
+    is_list = len(reference.values) > 1 or SEVERAL_VALUES.search(expected.text)
+    return [(expected, given)] if is_list else [(expected, each) for each in answer.values]

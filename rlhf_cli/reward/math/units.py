@@ -4,40 +4,41 @@ from __future__ import annotations
 
 import re
 
-# Each unit with its spellings. A plural "s" is optional.
+# Each unit with its spellings. A plural "s" is optional. The yuan and the yen stand under the dollar.
 SPELLINGS = {
     "nm": "nanometer nanometre",
-    "mm": "millimeter millimetre",
-    "cm": "centimeter centimetre",
-    "m": "meter metre",
-    "km": "kilometer kilometre",
-    "in": "inch inches",
-    "ft": "foot feet",
+    "mm": "millimeter millimetre 毫米 ミリメートル",
+    "cm": "centimeter centimetre 厘米 公分 センチメートル センチ",
+    "dm": "decimeter decimetre 分米",
+    "m": "meter metre 米 公尺 メートル",
+    "km": "kilometer kilometre 千米 公里 キロメートル",
+    "in": "inch inches 英寸 インチ",
+    "ft": "foot feet 英尺 フィート",
     "yd": "yard",
-    "mi": "mile",
-    "mg": "milligram",
-    "g": "gram",
-    "kg": "kilogram kilo",
+    "mi": "mile 英里 マイル",
+    "mg": "milligram 毫克 ミリグラム",
+    "g": "gram 克 グラム",
+    "kg": "kilogram kilo 千克 公斤 キログラム",
     "oz": "ounce",
-    "lb": "pound",
-    "ton": "tonne",
-    "ml": "milliliter millilitre",
-    "l": "liter litre",
+    "lb": "pound 磅 ポンド",
+    "ton": "tonne 吨 噸 トン",
+    "ml": "milliliter millilitre 毫升 ミリリットル",
+    "l": "liter litre 升 公升 リットル",
     "gal": "gallon",
     "quart": "qt",
     "pint": "pt",
     "cup": "",
     "ms": "millisecond",
-    "s": "sec second",
-    "min": "minute",
-    "h": "hr hour",
-    "day": "",
-    "week": "",
-    "month": "",
-    "year": "yr",
-    "dollar": "usd",
-    "cent": "",
-    "euro": "eur",
+    "s": "sec second 秒",
+    "min": "minute 分钟 分鐘 分",
+    "h": "hr hour 小时 小時 个小时 個小時 时 時間",
+    "day": "天 日",
+    "week": "周 星期 个星期 週",
+    "month": "月 个月 個月 か月 ヶ月 カ月",
+    "year": "yr 年",
+    "dollar": "usd 元 块钱 美元 円 ドル",
+    "cent": "角 美分 セント",
+    "euro": "eur 欧元 ユーロ",
     "degree": "deg",
     "radian": "rad",
     "celsius": "",
@@ -52,7 +53,8 @@ SPELLINGS = {
     "kpa": "kilopascal",
 }
 UNITS = {spelling: unit for unit, others in SPELLINGS.items() for spelling in (unit, *others.split())}
-POWERS = {"square": "2", "sq": "2", "cubic": "3", "squared": "2", "cubed": "3"}
+CJK_UNIT = "|".join(sorted((unit for unit in UNITS if not unit.isascii()), key=len, reverse=True))
+POWERS = {"square": "2", "sq": "2", "平方": "2", "squared": "2", "cubic": "3", "立方": "3", "cubed": "3"}
 REWRITES = [
     (r"\\(?:text\w*|mathrm|mbox)\b|\\[ ,;!)]|[{}~$]", " "),
     (r"\^ *\\circ|°", " degree "),
@@ -62,7 +64,9 @@ REWRITES = [
     (r"\b(?:kph|kmh)\b", "km/h"),
     (r"\bin (?=[a-z])", "within "),  # "5 in total"
 ]
-FACTOR = re.compile(r" *(?:/|per )? *(?:(square|sq|cubic)\.? )?([a-z]+)(?: *\^ *(\d)| (squared|cubed))?")
+FACTOR = re.compile(
+    rf" *(?:[/每毎]|per )? *(?:(square|sq|cubic|平方|立方)\.? ?)?([a-z]+|{CJK_UNIT})(?: *\^ *(\d)| (squared|cubed))?"
+)
 LAST_DIGIT = re.compile(r"(?<![\^\d])(?<!\^\{)(?<!\^-)\d+\}*(?: ?\\pi)?|\\pi")
 
 
@@ -93,6 +97,6 @@ def leading_unit(text: str) -> list[str]:
     return factors
 
 
-def are_in_conflict(one: list[str], other: list[str]) -> bool:
+def are_in_conflict(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
     """Whether two units differ. Either may omit its end: "dollars" agrees with "dollars per day"."""
     return any(first != second for first, second in zip(one, other, strict=False))

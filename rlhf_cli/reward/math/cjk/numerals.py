@@ -6,7 +6,7 @@ import math
 import re
 from decimal import Decimal
 
-from rlhf_cli.reward.math.cjk.words import COUNTER, HAN, UNREADABLE
+from rlhf_cli.reward.math.cjk.words import COUNTER, HAN
 
 DIGITS = str.maketrans("〇零一二两兩三四五六七八九", "0012223456789")
 FORMAL = str.maketrans("壹贰叁肆伍陆柒捌玖拾佰仟", "一二三四五六七八九十百千")  # as on an invoice
@@ -21,25 +21,18 @@ PART = rf"(?:{FACTOR}|{DIGIT}|[多余数]?{SCALE}(?: (?={FACTOR})| ?(?!{FACTOR})
 NUMERAL = rf"{PART}{{1,30}}(?:[点點]{DIGIT}{{1,9}}(?![十分刻]){SCALE}{{0,2}})?"
 NUMBER = rf"{NUMERAL}|{ARABIC}"
 FRACTION = re.compile(rf"(?:({NUMBER}) ?[又と] ?)?({NUMBER}) ?分[之の] ?({NUMBER})")
-NUMERAL_IN_TEXT = re.compile(rf"{UNREADABLE}|({NUMERAL})")
+NUMERAL_IN_TEXT = re.compile(rf"〔[^〔〕]{{0,99}}〕|({NUMERAL})")
 # The scale of a unit, as in 百万円. 万一 is "in case", and 千万别 "by no means".
 UNIT_SCALE = "[百千]?[万萬亿億]{1,2}(?![一不别要])|[千兆](?=[元円])"
 ASKED_SCALE = re.compile(rf"(?:多少|几|幾|何|[(（]\s*[)）]|__|[单単]位[:：为是は])\s*({UNIT_SCALE})")
 
-# Numerals are also parts of words and names, and 一 is the indefinite article.
-IN_FULL = re.compile(r".*\d|[一二两兩三四五六七八九点點]+[十百千万萬亿億]|十[一二三四五六七八九万萬亿億]")
-BEFORE_RESULT = re.compile(rf"(?:[^{HAN}]|[是为為有剩下要于於得共了约約负負号或者到至和]|\A)\Z")
-END = r" ?(?:[^\w ]|\Z|です|で[あは]|だ|に?なり|[或和到至かと]|または)"
-AFTER_NUMBER = re.compile(rf"[多余]?(?:{COUNTER}|{END})")
-COUNTED_AT_END = re.compile(rf"{COUNTER}半?[{HAN}]{{0,2}}{END}")
-AFTER_SMALL = {
-    "一": re.compile(rf"(?:{COUNTER})?半?(?:{COUNTER})?{END}"),
-    **dict.fromkeys("二两兩", re.compile(rf"{COUNTED_AT_END.pattern}|{END}")),
-}
+# A single numeral is also part of words and names, such as 三角形 (triangle), and 一 is the indefinite article.
+AFTER_NUMBER = re.compile(rf"[多余]?(?:{COUNTER}| ?(?:[^{HAN}ァ-ヿ ]|\Z|[或和到至]))")
+IN_WORD = re.compile(r"(?<=[这這那第每上])|[几幾百千万萬亿億兆]|一[^\W半]{2}(?<!で)|[二两兩]人")
 
 
 def with_digits(text: str) -> str:
-    """A text with each numeral as digits, or marked as unreadable, such as 三四 (three or four)."""
+    """A text with each numeral as digits, or in 〔〕 if it has no single value, such as 三四 (three or four)."""
     text = re.sub("[壹贰叁肆伍陆柒捌玖拾佰仟万亿零]{2,}", lambda formal: formal[0].translate(FORMAL), text)
     return NUMERAL_IN_TEXT.sub(_numeral, FRACTION.sub(_fraction, text))
 
@@ -60,23 +53,12 @@ def _fraction(match: re.Match[str]) -> str:
 
 
 def _numeral(match: re.Match[str]) -> str:
-    if not match[1] or not _is_number(match):
+    if not match[1]:
+        return match[0]
+    is_word = IN_WORD.match(match.string, match.start()) or not AFTER_NUMBER.match(match.string, match.end())
+    if len(match[0]) == 1 and is_word:
         return match[0]
     return _digits(match[0]) or f"〔{match[0]}〕"
-
-
-def _is_number(match: re.Match[str]) -> bool:
-    """Whether a numeral states a quantity, unlike those of 三角形 (triangle) and 这两个 (these two)."""
-    numeral = match[0]
-    before = match.string[max(0, match.start() - 1) : match.start()]
-    if IN_FULL.match(numeral):
-        return True
-    if not AFTER_SMALL.get(numeral, AFTER_NUMBER).match(match.string, match.end()):
-        return False
-    if numeral in "几幾百千万萬亿億兆":  # "how many", or the scale of a formula or a box
-        return numeral in "百千" and before in "は:{"
-    is_counted = numeral != "一" and COUNTED_AT_END.match(match.string, match.end())
-    return bool(BEFORE_RESULT.match(before) or (is_counted and before not in "这這那第每上"))
 
 
 def _digits(numeral: str) -> str | None:
