@@ -31,7 +31,8 @@ if [[ -n "$PRETRAINED" ]]; then # sized for distilgpt2 on a CPU
     sft=(model.path="$PRETRAINED" data.max_length=128 data.validation_split_percentage=5 optim.lr=2e-4)
     sft+=(train.max_steps=80 train.global_batch_size=8)
     classifier=(lora=r16)
-    ppo+=(lora=r16 lora.alpha=128 optim.lr=4e-4 ppo.num_iterations=24 ppo.ppo_epochs=1 ppo.num_mini_batches=4)
+    ppo+=(lora=r16 lora.alpha=128 optim.lr=4e-4 ppo.critic_lr=4e-4)
+    ppo+=(ppo.num_iterations=24 ppo.ppo_epochs=1 ppo.num_mini_batches=4)
     raft+=(lora=r16 lora.alpha=128 optim.lr=4e-4 raft.num_iterations=6 raft.batch_size=32)
 fi
 rl=(model.path="$RUNS/sft" data.path="$PLAYS" "$happy")

@@ -64,10 +64,8 @@ def _choose(config: Any, fixed: set[str], is_grpo: bool, parent: Lines | None = 
 
 def _choose_again(config: Any, earlier: Chosen, fixed: set[str], run_dir: Path) -> tuple[dict[str, Any], Chosen]:
     """Take back the choice of a run, as far as the user has not set its options since, and choose for the config."""
-    unchosen = {key: value for key, value in earlier.replaced.items() if key not in fixed}
-    if earlier.is_grpo or fixed & PPO_STEPS.options.keys():
-        # The rule no longer applies, so the schema's defaults would replace the values of the parent or of GRPO.
-        unchosen = {key: value for key, value in unchosen.items() if key not in PPO_STEPS.options}
+    options = set(composed_options(config.stage)) - fixed
+    unchosen = {key: value for key, value in earlier.replaced.items() if key in options}
     config = collect(type(config), with_options(to_dict(config), unchosen))[0]
     fixed = fixed | recorded_keys(run_dir, "automatic.set_options")
     return _choose(config, fixed, earlier.is_grpo, stored_lines(run_dir))

@@ -107,7 +107,7 @@ def review_task(runs: Path) -> Settings:
 
 def rate_settings(method: str, factor: float) -> Settings:
     settings = {"optim.lr": factor * policy_rate(HIDDEN_SIZE, lora=True)}
-    if method == "ppo":  # or optim.lr would become the critic's rate too
+    if method == "ppo":  # or the critic's rate would follow optim.lr
         settings["ppo.critic_lr"] = rate_for_size(*RL_RATE, HIDDEN_SIZE, lora=True)
     return settings
 

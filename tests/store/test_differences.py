@@ -49,23 +49,14 @@ def test_the_run_of_another_stage_is_rejected_without_a_list_of_options(tmp_path
     assert "ppo" in problem.message.replace(str(tmp_path), "")
 
 
-@pytest.mark.parametrize(
-    ("command", "coupled"), [("dpo", {"optim.lr"}), ("rm", set()), (PPO, {"optim.lr"})], ids=["dpo", "rm", "ppo"]
-)
-def test_each_shown_value_is_typed_alone(tmp_path, command, coupled):
+@pytest.mark.parametrize("command", ["dpo", "rm", PPO], ids=["dpo", "rm", "ppo"])
+def test_each_shown_value_is_typed_alone(tmp_path, command):
     first = store(command, tmp_path)
     used = {key: as_typed(value) for key, value in flatten(to_dict(first.config))}
-    redone = set()
     for key in first.record.values["derived"].keys() - {"ppo.kl_coef"}:
-        typed = compose(f"{command} {key}={used[key]}", tmp_path)
-        new = {key: as_typed(value) for key, value in flatten(to_dict(resolve(typed.fresh()).config))}
-        plan = plan_for(typed)
-        assert plan.step is (Step.RESUME if new == used else Step.REDO), key
-        if new == used:
-            assert plan.values == StoredRun.open(tmp_path).config, "its first command must still match"
-        else:
-            redone.add(key)
-    assert redone == coupled
+        plan = plan_for(compose(f"{command} {key}={used[key]}", tmp_path))
+        assert plan.step is Step.RESUME, key
+        assert plan.values == StoredRun.open(tmp_path).config, "its first command must still match"
 
 
 @pytest.mark.parametrize(
@@ -92,14 +83,12 @@ def test_a_second_command(tmp_path, first, second, step):
     assert plan_for(compose(second, tmp_path)).step is step
 
 
-def test_a_run_without_measurements_is_compared_too_and_resumes_without_redo(tmp_path):
+def test_a_run_without_measurements_is_compared_too(tmp_path):
     rate = shown_values(store("dpo", tmp_path).record.lines)["optim.lr"]
     update_manifest(tmp_path, measurements=None)
     assert plan_for(compose("dpo", tmp_path)).step is Step.RESUME
     assert plan_for(compose(f"dpo optim.lr={rate:g}", tmp_path, "auto")).step is Step.RESUME
-    assert plan_for(compose(f"dpo optim.lr={rate:g}", tmp_path)).reasons == [
-        "dpo.sft_coef: was 1.0 in this run, now 0.0"
-    ]
+    assert plan_for(compose(f"dpo optim.lr={rate:g}", tmp_path)).step is Step.RESUME
 
 
 def test_a_rule_that_has_changed_since_replaces_no_run(tmp_path, monkeypatch):

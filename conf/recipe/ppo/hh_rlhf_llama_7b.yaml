@@ -27,6 +27,7 @@ ppo:
   num_mini_batches: 8
   ppo_epochs: 1
   kl_coef: 0.001
+  critic_lr: ${optim.lr}
 train:
   micro_batch_size: 4
   eval_every: 20

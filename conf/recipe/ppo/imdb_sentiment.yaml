@@ -22,6 +22,7 @@ ppo:
   num_mini_batches: 1
   ppo_epochs: 4
   kl_coef: 0.2
+  critic_lr: ${optim.lr}
   critic: policy
 train:
   micro_batch_size: 16

@@ -22,6 +22,7 @@ ppo:
   num_mini_batches: 8
   ppo_epochs: 1
   kl_coef: 0.02
+  critic_lr: ${optim.lr}
   clip_range: 0.2
   missing_eos: none
   critic: reward

@@ -25,7 +25,6 @@ vars:
   held_out_gold:
     {name: gold, type: function, path: "${vars.gold_file}", function: "${vars.goal}", weight: 0, held_out_only: true}
 
-defaults_of: 0.5.0
 model:
   dtype: ${vars.dtype}
 generation:
@@ -60,7 +59,7 @@ stages:
     data: {path: "${vars.data}/rl.jsonl", eval_path: "${vars.data}/select.jsonl"}
     reward: {sources: ["${vars.proxy}", "${vars.held_out_gold}"], normalize: true}
     optim: {lr: 1.0e-3, schedule: constant}
-    ppo: {num_iterations: 24, rollout_batch_size: 32, ppo_epochs: 1, num_mini_batches: 2, alarms: {kl_budget: 25, reward_gain: 2}}
+    ppo: {num_iterations: 24, rollout_batch_size: 32, num_mini_batches: 2, critic_lr: 1.0e-3}
     train: {seed: "${vars.seed}", micro_batch_size: 16, eval_every: 3, save_every: 3, keep_checkpoints: 100}
   raft:
     run_dir: ${vars.trained}
@@ -68,8 +67,8 @@ stages:
     data: {path: "${vars.data}/rl.jsonl", eval_path: "${vars.data}/select.jsonl"}
     reward: {sources: ["${vars.proxy}", "${vars.held_out_gold}"]}
     optim: {lr: 1.0e-3}
-    raft: {num_iterations: 7, batch_size: 32, top_fraction: 0.125, epochs: 2, alarms: {kl_budget: 25, reward_gain: 2, distinct_2_drop: 0.5}}
-    train: {seed: "${vars.seed}", global_batch_size: 8, keep_checkpoints: 100}
+    raft: {num_iterations: 7, batch_size: 32, top_fraction: 0.125, epochs: 2}
+    train: {seed: "${vars.seed}", global_batch_size: 8, save_every: 1, keep_checkpoints: 100}
   dpo:
     run_dir: ${vars.trained}
     model: {path: "${vars.sft}"}

@@ -123,5 +123,5 @@ def nothing_left(problem: str, infos: Sequence[Info], data: SourceConfig) -> Dat
     counts = (f"{SHOWN_REASONS.get(reason, reason)}: {n}" for reason, n in dropped.most_common())
     reasons = ", ".join(counts) or "none was dropped"
     given = flatten({name: value for name, value in to_dict(data).items() if name in LIMITING})
-    options = [f"data.{name}={value}" for name, value in given if value not in (None, 0, "error")]
+    options = [f"data.{name}={value}" for name, value in given if value not in (None, 0, "error", "auto")]
     return DataError(f"data.path: {problem}; of {total} rows {reasons}. Check {', '.join(options)}")

@@ -21,6 +21,7 @@ TUNED_OPTIONS = (
     "ppo.kl_in",
     "ppo.kl_controller",
     "dpo.beta",
+    "dpo.sft_coef",
     "data.max_length",
     "data.max_prompt_length",
     "generation.max_new_tokens",

@@ -14,8 +14,6 @@ COMPOSED_DEFAULTS = {
     "ppo.kl_controller": dict.fromkeys(("ppo", "grpo"), "proportional with a reward model, fixed with a function"),
     "ppo.kl_in": {"grpo": "loss with a reward model, reward with a function"},
     "ppo.kl_estimator": {"grpo": "k3 with a reward model, k1 with a function"},
-    "ppo.ppo_epochs": {"ppo": "1"},
-    "ppo.num_mini_batches": {"ppo": "4"},
 }
 
 PPO_MOMENTS = (
@@ -31,7 +29,6 @@ SUMMARIES = {
     "reward.moments": {"ppo": PPO_MOMENTS, "grpo": PPO_MOMENTS},
     "ppo.kl_in": {"ppo": ""},
     "ppo.kl_estimator": {"ppo": ""},
-    "ppo.ppo_epochs": {"grpo": ""},
     "ppo.num_mini_batches": {"grpo": ""},
 }
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import replace
 
 from rlhf_cli.options import defaults
-from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, TUNING, WIDTH
+from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, NUM_RANKS, NUM_ROWS, TUNING, WIDTH
 from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schedule import num_steps, rate_for_size, steps_per_epoch
 from rlhf_cli.options.schema import DpoConfig, PpoConfig, PreferenceConfig, RaftConfig, RlConfig, SupervisedConfig
@@ -22,10 +22,9 @@ INIT = "model.init"
 SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B
 RUN_LENGTH = (NUM_ROWS, BATCH, EPOCHS, "train.max_steps")
 WITH_LORA = "ten times that with LoRA"
-PPO_EPOCHS = "ppo.ppo_epochs"
 MINI_BATCHES = "ppo.num_mini_batches"
 ROLLOUT_BATCH = "ppo.rollout_batch_size"
-STEPS_PER_ITERATION = 4
+STEPS_PER_EPOCH = 4
 
 
 def choose_batch_size(inputs: Inputs) -> ChosenValues:
@@ -49,14 +48,10 @@ def choose_epochs(inputs: Inputs) -> ChosenValues | None:
     return ChosenValues({EPOCHS: float(epochs)}, f"an epoch has {_counted(per_epoch, 'step')}")
 
 
-def choose_ppo_steps(inputs: Inputs) -> ChosenValues | None:
+def choose_mini_batches(inputs: Inputs) -> ChosenValues:
     """One epoch of four steps learned more in the same time than four epochs of one step, on two tasks."""
-    if inputs[IS_GRPO]:
-        return None
-    are_both_unset = inputs.is_unset(PPO_EPOCHS) and inputs.is_unset(MINI_BATCHES)
-    if not are_both_unset or inputs[ROLLOUT_BATCH] % STEPS_PER_ITERATION:
-        return None
-    return ChosenValues({PPO_EPOCHS: 1, MINI_BATCHES: STEPS_PER_ITERATION}, "each response is trained on once")
+    num_mini_batches = math.gcd(inputs[ROLLOUT_BATCH], STEPS_PER_EPOCH)
+    return ChosenValues({MINI_BATCHES: num_mini_batches}, f"equal parts of {inputs[ROLLOUT_BATCH]} responses")
 
 
 def choose_supervised_rate(inputs: Inputs) -> ChosenValues:
@@ -73,11 +68,11 @@ def choose_dpo_rate(inputs: Inputs) -> ChosenValues:
 
     The SFT loss prevents that. Its full weight of 1 is that of Pang et al., arXiv 2404.19733.
     """
-    if not inputs.is_unset(RATE):
-        return ChosenValues({"dpo.sft_coef": 0.0}, "the learning rate is set")
     values, reason = choose_supervised_rate(inputs)
     may_drift = inputs["dpo.loss"] == "sigmoid" or split_function(inputs["dpo.loss"]) is not None
     weight = round(defaults.shortness(_num_samples(inputs)), 1) if may_drift and _follows_data(inputs) else 0.0
+    if not inputs.is_unset(RATE):
+        reason = f"for {_counted(math.ceil(_num_samples(inputs)), 'row')} over all epochs"
     if weight and inputs.is_unset("dpo.sft_coef"):
         reason += "; an SFT loss is added to steady a short run, unless you set dpo.sft_coef=0"
     return ChosenValues(values | {"dpo.sft_coef": weight}, reason)
@@ -100,18 +95,16 @@ def choose_beta(inputs: Inputs) -> ChosenValues:
     return ChosenValues({"dpo.beta": beta}, "the usual value for this loss")
 
 
-def choose_ppo_rates(inputs: Inputs) -> ChosenValues | None:
-    """A critic's rate is higher than a large policy's, as in verl and OpenRLHF."""
-    if not inputs.is_unset(RATE):
-        return (
-            ChosenValues({"ppo.critic_lr": inputs[RATE]}, "the policy's learning rate") if inputs[HAS_CRITIC] else None
-        )
-    values = {RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA])}
-    if inputs[HAS_CRITIC] and inputs[LORA]:
-        values[RATE] = defaults.ppo_lora_rate(inputs[WIDTH])
-    if inputs[HAS_CRITIC]:
-        values["ppo.critic_lr"] = rate_for_size(*defaults.RL_RATE, inputs[CRITIC].width, inputs[LORA])
-    return ChosenValues(values, _for_model(inputs))
+def choose_ppo_rates(inputs: Inputs) -> ChosenValues:
+    """A critic's rate is higher than a large policy's, as in verl and OpenRLHF. It stays in proportion to that."""
+    if not inputs[HAS_CRITIC]:
+        return ChosenValues({RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA])}, _for_model(inputs))
+    rate = defaults.ppo_lora_rate(inputs[WIDTH]) if inputs[LORA] else defaults.policy_rate(inputs[WIDTH], False)
+    critic_rate = rate_for_size(*defaults.RL_RATE, inputs[CRITIC].width, inputs[LORA])
+    if inputs.is_unset(RATE):
+        return ChosenValues({RATE: rate, CRITIC_RATE: critic_rate}, _for_model(inputs))
+    ratio = critic_rate / rate
+    return ChosenValues({CRITIC_RATE: ratio * inputs[RATE]}, f"{ratio:.3g} times optim.lr, {_for_model(inputs)}")
 
 
 def choose_raft_rate(inputs: Inputs) -> ChosenValues:
@@ -147,17 +140,13 @@ NUM_EPOCHS = AutomaticRule(
     reads=(NUM_ROWS, BATCH, "train.max_steps", INIT, TUNING),
     choose=choose_epochs,
 )
-STEPS_CONDITION = f"{STEPS_PER_ITERATION} does not divide {ROLLOUT_BATCH}"
 PPO_STEPS = AutomaticRule(
     "steps",
     PpoConfig,
     Phase.CONFIG,
-    {
-        PPO_EPOCHS: f"1 in PPO, but 4 if you set {MINI_BATCHES} or if {STEPS_CONDITION}",
-        MINI_BATCHES: f"{STEPS_PER_ITERATION} in PPO, but 1 if you set {PPO_EPOCHS} or if {STEPS_CONDITION}",
-    },
-    reads=(IS_GRPO, ROLLOUT_BATCH),
-    choose=choose_ppo_steps,
+    {MINI_BATCHES: f"in PPO, the largest of {STEPS_PER_EPOCH}, 2 and 1 that divides {ROLLOUT_BATCH}"},
+    reads=(ROLLOUT_BATCH,),
+    choose=choose_mini_batches,
     stored_in=None,
 )
 RATE_READS = (RATE, TUNING, WIDTH, LORA, INIT, *RUN_LENGTH)
@@ -180,7 +169,7 @@ DPO_RATE = AutomaticRule(
     Phase.DATA,
     {
         RATE: f"{PREFERENCE_RATE} (orpo: as in SFT)",
-        "dpo.sft_coef": "up to 1 if the automatic rate is raised for few rows and the loss is sigmoid or your own",
+        "dpo.sft_coef": "up to 1 on few rows, if the loss is sigmoid or your own",
     },
     reads=(*RATE_READS, "dpo.loss"),
     choose=choose_dpo_rate,
@@ -200,7 +189,7 @@ PPO_RATES = AutomaticRule(
     {
         RATE: f"3e-5 at a hidden size of 576, falling to 1e-6 at 4096, and {WITH_LORA}; with LoRA and a critic, at"
         " least 5.4e-4 up to 768, falling to the same rate at 4096",
-        "ppo.critic_lr": f"optim.lr if you set that, otherwise 0.017 / hidden size, and {WITH_LORA}",
+        "ppo.critic_lr": f"0.017 / hidden size, and {WITH_LORA}; times optim.lr / its automatic value",
     },
     reads=(RATE, WIDTH, LORA, HAS_CRITIC, CRITIC),
     choose=choose_ppo_rates,

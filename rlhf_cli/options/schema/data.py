@@ -255,6 +255,13 @@ class PromptSourceConfig(TemplatedSourceConfig):
 class PromptDataConfig(PromptSourceConfig, LearningSourceConfig):
     """The prompts of an RL stage."""
 
+    validation_split_percentage: FloatOrAuto = opt(
+        UnsetFloat(0.0),
+        "percentage of the rows to hold out for evaluation, taken from the end; auto = none, but a learned reward gets"
+        " data.num_held_out",
+        ge=0,
+        lt=100,
+    )
     weights: list[float] | None = opt(None, WEIGHTS_HELP, gt=0)
     num_held_out: int = opt(
         0,
@@ -262,6 +269,11 @@ class PromptDataConfig(PromptSourceConfig, LearningSourceConfig):
         " than 50",
         ge=0,
     )
+
+    @property
+    def samples_rows(self) -> bool:
+        """`num_held_out` samples the prompts instead."""
+        return False
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()

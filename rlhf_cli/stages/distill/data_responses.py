@@ -34,10 +34,12 @@ class _RowPrompts:
 def text_settings(config: DistillConfig) -> DataConfig:
     """The options with which SFT would read the data. A row may be as long as a prompt and a response together."""
     shared = [field.name for field in fields(LearningSourceConfig)] + ["weights", "deduplicate", "cache_dir"]
+    values = {name: getattr(config.data, name) for name in shared}
+    values["validation_split_percentage"] = float(config.data.validation_split_percentage)  # SFT's auto differs
     return _RowSettings(
         max_length=config.data.max_prompt_length + config.generation.max_new_tokens,
         overlong=config.data.overlong,
-        **{name: getattr(config.data, name) for name in shared},
+        **values,
     )
 
 

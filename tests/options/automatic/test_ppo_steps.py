@@ -32,9 +32,10 @@ def store(run_dir, arguments):
     [
         ("", (1, 4)),
         ("method=ppo train.micro_batch_size=16", (1, 4)),
-        ("ppo.ppo_epochs=2", (2, 1)),
-        ("ppo.num_mini_batches=1", (4, 1)),
-        ("ppo.rollout_batch_size=6", (4, 1)),
+        ("ppo.ppo_epochs=2", (2, 4)),
+        ("ppo.num_mini_batches=1", (1, 1)),
+        ("ppo.rollout_batch_size=6", (1, 2)),
+        ("ppo.rollout_batch_size=5", (1, 1)),
         ("conf=imdb_sentiment", (4, 1)),
         ("method=grpo ppo.ppo_epochs=2", (2, 4)),
     ],
@@ -43,7 +44,7 @@ def test_a_new_run(arguments, expected):
     assert steps(compose(arguments)) == expected
 
 
-@pytest.mark.parametrize(("name", "value", "expected"), [("ppo_epochs", 2, (2, 1)), ("rollout_batch_size", 6, (4, 1))])
+@pytest.mark.parametrize(("name", "value", "expected"), [("ppo_epochs", 2, (2, 4)), ("rollout_batch_size", 6, (1, 2))])
 def test_an_assignment_acts_like_an_argument(name, value, expected):
     config = api.compose("ppo", INPUTS)
     setattr(config.ppo, name, value)
@@ -52,7 +53,7 @@ def test_an_assignment_acts_like_an_argument(name, value, expected):
 
 @pytest.mark.parametrize(
     ("before", "now", "expected"),
-    [("", "", (1, 4)), ("ppo.ppo_epochs=1", "", (1, 4)), ("", "ppo.ppo_epochs=1", (1, 1))],
+    [("", "", (1, 4)), ("ppo.ppo_epochs=1", "", (1, 4)), ("", "ppo.num_mini_batches=1", (1, 1))],
 )
 def test_a_repeated_command_chooses_as_a_new_one(tmp_path, before, now, expected):
     store(tmp_path, before)
@@ -67,7 +68,7 @@ def test_a_repeated_command_chooses_as_a_new_one(tmp_path, before, now, expected
         ("ppo.continue_from={} method=dapo", (1, 4)),
         ("ppo.continue_from={} ppo.num_mini_batches=8", (1, 8)),
         ("ppo.continue_from={} ppo.ppo_epochs=1", (1, 4)),
-        ("ppo.continue_from={} ppo.rollout_batch_size=6", (4, 1)),
+        ("ppo.continue_from={} ppo.rollout_batch_size=6", (1, 2)),
         ("conf={}/config.yaml ppo.num_mini_batches=8", (1, 8)),
         ("conf={}/config.yaml ppo.num_mini_batches=8 ppo.kl_coef=0.2", (1, 8)),
         ("conf={}/config.yaml ppo.kl_coef=0.2", (1, 4)),
@@ -81,9 +82,10 @@ def test_a_run_that_starts_from_stored_settings(tmp_path, arguments, expected):
 
 @pytest.mark.parametrize("arguments", ["run_dir={}", "resume=redo run_dir={}", "ppo.continue_from={}"])
 def test_a_run_of_an_earlier_release_keeps_four_epochs(tmp_path, arguments):
-    store(tmp_path, "ppo.ppo_epochs=4")
+    store(tmp_path, "ppo.ppo_epochs=4 ppo.num_mini_batches=1")
     choices = json.loads((tmp_path / "choices.json").read_bytes())
     del choices["automatic"]
     choices["given"].remove("ppo.ppo_epochs")
+    choices["given"].remove("ppo.num_mini_batches")
     (tmp_path / "choices.json").write_text(json.dumps(choices))
     assert steps(compose(arguments.format(tmp_path))) == (4, 1)

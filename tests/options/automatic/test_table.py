@@ -14,8 +14,8 @@ from rlhf_cli.config.recipes import default_values
 from rlhf_cli.distributed.checkpoint import LOOP_STATE
 from rlhf_cli.options.automatic import table
 from rlhf_cli.options.automatic.block import TUNED_OPTIONS, format_block, printed, shown_values
-from rlhf_cli.options.automatic.facts import REWARD_STD, TRIALS
-from rlhf_cli.options.automatic.models import MEMORY_OPTIONS
+from rlhf_cli.options.automatic.facts import CRITIC, REWARD_STD, TRIALS, WIDTH
+from rlhf_cli.options.automatic.models import MEMORY_OPTIONS, CriticStart
 from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import ChosenValues, Inputs, Phase, UndeclaredRead
 from rlhf_cli.options.automatic.table import MODES, RULES, stages_of
@@ -210,6 +210,13 @@ def test_a_run_prints_its_memory_plan_and_whole_lines():
 def test_a_run_prints_that_its_rewards_keep_their_raw_scale(normalizes):
     lines = {"normalization": ChosenValues({"reward.normalize": normalizes}, "")}
     assert printed(lines) == ({} if normalizes else lines)
+
+
+@pytest.mark.parametrize(("words", "critic_rate"), [((), 3e-5 * 576 / 4096), (("optim.lr=2e-6",), 6e-5 * 576 / 4096)])
+def test_the_critics_rate_stays_in_proportion_to_the_policys(words, critic_rate):
+    """The policy's automatic rate is 1e-6."""
+    config = resolved(composed_for("ppo", *words).config, {WIDTH: 4096, CRITIC: CriticStart(4096, "")}).config
+    assert config.ppo.critic_lr == pytest.approx(critic_rate)
 
 
 def test_a_branch_keeps_the_rates_of_a_parent_that_chose_its_critic():

@@ -68,8 +68,8 @@ class PpoMethodConfig(RlMethodConfig):
         " update; a token is at most this many iterations old; 0 = on-policy",
         ge=0,
     )
-    ppo_epochs: int = opt(4, "training epochs over the responses of an iteration", ge=1)
-    num_mini_batches: int = opt(1, "optimizer steps per epoch", ge=1)
+    ppo_epochs: int = opt(1, "training epochs over the responses of an iteration", ge=1)
+    num_mini_batches: int = opt(4, "optimizer steps per epoch", ge=1)
     shuffle: Literal["groups", "responses"] = opt(
         "groups",
         "unit that is shuffled into mini-batches; groups keeps the responses to a prompt together, so that they can"
