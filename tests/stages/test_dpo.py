@@ -35,6 +35,7 @@ from tests.support.tiny_models import comparison_rows
 
 RUN = "tests.support.stage_cases:run_dpo"
 OPTIONS = {"optim__lr": 0.003, "optim__schedule": "constant", "optim__warmup_ratio": 0, "train__max_steps": 3}
+OPTIONS |= {"dpo__sft_coef": 0}
 
 
 # --- the loss

@@ -40,7 +40,7 @@ def overrides(policy, data, **more):
 @pytest.mark.parametrize("kind", ["pairs", "rankings"])
 @pytest.mark.exhaustive_cases("pairs-2", "rankings-1")
 def test_a_restated_loss_gives_the_builtin_weights(train, policy, pairs, tmp_path, kind, world_size):
-    """Pairs get the default rate with its SFT loss. A step of three rankings leaves one of two ranks a micro-batch
+    """Both get the SFT loss of a short run. A step of three rankings leaves one of two ranks a micro-batch
     without rows."""
     data = pairs
     options = {"optim__lr": "auto"}
@@ -50,7 +50,7 @@ def test_a_restated_loss_gives_the_builtin_weights(train, policy, pairs, tmp_pat
     builtin = train("builtin", overrides(policy, data, **options), world_size)
     restated = train("user", overrides(policy, data, **options, dpo__loss=write_loss(tmp_path, RESTATED)), world_size)
     assert_same(builtin, restated)
-    assert read_manifest(restated)["derived"]["dpo.sft_coef"] == (kind == "pairs")
+    assert read_manifest(restated)["derived"]["dpo.sft_coef"] == 1
 
 
 OTHER = """chosen = pairs.chosen_logprobs / pairs.chosen_lengths
@@ -97,6 +97,7 @@ def test_another_loss_with_options_and_metrics_equals_plain_transformers(train, 
     model = write_family(tmp_path / "model", "llama")
     words = f"""model.path={model} data.path={write_rows(tmp_path / "rows.jsonl", ROWS)}
         data.validation_split_percentage=40 dpo.loss={write_loss(tmp_path, OTHER, ", weight")} dpo.beta=0.3
+        dpo.sft_coef=0
         dpo.loss_kwargs.weight=0.5 optim.lr=0.003 optim.schedule=constant optim.warmup_ratio=0 optim.max_grad_norm=0
         optim.eps=1e-4 optim.betas=[0.9,0.999] train.global_batch_size=3 train.micro_batch_size=1 train.max_steps=3
         generation.num_prompts=0 logging.tensorboard=false logging.progress=none"""

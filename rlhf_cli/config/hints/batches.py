@@ -94,11 +94,14 @@ def _in_iterations(request: Request, key: str) -> Advice:
     if steps and "ppo.ppo_epochs" in request.command.options and (_has_batch(request) or is_trl_grpo):
         default_epochs = 4 if request.command.name == "ppo" and not request.integer("num_generations") else 1
         passes = None if "ppo.num_iterations" in request.given else request.integer("num_iterations")
-        epochs = request.integer("num_ppo_epochs", "ppo_epochs") or passes or default_epochs
+        given_epochs = request.integer("num_ppo_epochs", "ppo_epochs") or passes
+        epochs = given_epochs or default_epochs
         mini_batches = request.integer("num_mini_batches") or _rollout(request)[1]
         per_iteration = mini_batches * epochs
         note = f"it counts iterations, here of {per_iteration} optimizer step{'s' * (per_iteration > 1)}"
         settings = {key: str(math.ceil(steps / per_iteration))}
+        if epochs > 1 and not given_epochs:  # the other tool's default
+            settings["ppo.ppo_epochs"] = str(epochs)
         if not _has_batch(request):  # whose hint would set it
             settings["ppo.num_mini_batches"] = str(mini_batches)
         return Advice(settings, note)

@@ -110,6 +110,7 @@ def settings_of(stage: str, options: argparse.Namespace) -> dict[str, Any]:
         "train.seed": options.seed,
         "launch.num_processes": 1,
         **({"generation.num_prompts": 0} if stage != "rm" else {}),
+        **({"dpo.sft_coef": 0} if stage == "dpo" else {}),
         "data.validation_split_percentage": 0,
     }
 
