@@ -37,9 +37,8 @@ if [[ "$LABELLER" == people ]]; then people=1 sources=""; fi
 for ((round = 1; round <= ROUNDS; round++)); do
     here="$RUNS/round_$round"
     prompts=(data.path="$PROMPTS" data.limit="$NUM_PROMPTS")
-    # Skip the prompts of earlier rounds. A .txt file has no rows to skip, and a round that began without skipping stays so.
-    if ((round > 1)) && [[ "$NUM_PROMPTS" != null && "$PROMPTS" != *.txt ]] &&
-        ! grep -qsx '  split: train' "$here/answers/config.yaml"; then
+    # Skip the prompts of earlier rounds. A .txt file has no rows to skip.
+    if ((round > 1)) && [[ "$NUM_PROMPTS" != null && "$PROMPTS" != *.txt ]]; then
         prompts+=("data.split='[$(((round - 1) * NUM_PROMPTS)):]'")
     fi
     run rlhf generate model.path="$newest" "${prompts[@]}" generate.seed="$round" generate.samples_per_prompt="$SAMPLES" \

@@ -34,6 +34,7 @@ from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.store.bases import carry_model
 from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, DIGESTS, PARTIAL_PREFIX, unnamed_checkpoints
 from rlhf_cli.store.needed import why_needed
+from rlhf_cli.store.upgrade import upgrade_loop_state
 
 SCHEMA_VERSION = 3  # before 3, digests.json lists all files; in 1, optimizer state always has Adam's moments
 LOOP_STATE = "loop_state.json"
@@ -60,8 +61,8 @@ def step_dir(run_dir: Path, step: int) -> Path:
 
 
 def saved_state(path: Path) -> dict[str, Any]:
-    """Read the training loop's state from a checkpoint."""
-    return json.loads((path / LOOP_STATE).read_text(encoding="utf-8"))["loop"]
+    """Read the training loop's state from a checkpoint, in today's form."""
+    return upgrade_loop_state(json.loads((path / LOOP_STATE).read_text(encoding="utf-8"))["loop"])
 
 
 @memory_phase(SAVING)

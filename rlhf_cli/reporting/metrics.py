@@ -15,6 +15,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.options.schema import LoggingConfig
 from rlhf_cli.reporting.trackers import open_trackers
 from rlhf_cli.reporting.trackers.delivery import close_all
+from rlhf_cli.store.upgrade import upgrade_metrics
 
 PEAK_REPEATS = 3
 
@@ -84,7 +85,7 @@ def read_metrics(run_dir: Path) -> list[dict[str, Any]]:
     lines, damaged = read_rows(path, lambda line: isinstance(line.get("step"), int)) if path.is_file() else ([], [])
     for number in damaged:
         notify("stale_file", f"{path}:{number} is corrupt and was skipped")
-    return lines
+    return list(map(upgrade_metrics, lines))
 
 
 class MetricsLog:

@@ -99,15 +99,6 @@ class Rewards:
         """Whether a source may compare the responses to a prompt."""
         return any(source.kind.compares for source in self.config.sources)
 
-    @property
-    def revised_models(self) -> list[str]:
-        """The reward models whose stored scores from releases before 0.4.0 are wrong. It enters the keys of scores.
-
-        Those releases took Gemma 4, whose attention is bidirectional only within an image, for an encoder.
-        """
-        configs = {s.name: s.info.architecture.get_text_config() for s in self.sources if isinstance(s, ModelSource)}
-        return [name for name in configs if getattr(configs[name], "use_bidirectional_attention", None) == "vision"]
-
     def score(self, texts: Sequence[ScoredText], progress: Progress = lambda scored: None) -> Scores:
         """Score N texts in this process. Each source reports to `progress`, so it counts to N * len(sources)."""
         by_source = {

@@ -16,9 +16,9 @@ from typing import Any
 from rlhf_cli import __version__
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import Handler, notify, stored_notices
-from rlhf_cli.compat.unkeyed_bases import keep_bases
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.options.schema import STAGES, flatten, public, split_function
+from rlhf_cli.options.schema.source_types import GRADING
 from rlhf_cli.runs.input_files import (
     IMPORTED,
     RecordedInput,
@@ -84,6 +84,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "code_changes": [*(resumed.get("code_changes") or []), *edits],  # see training/run/edited_code.py
         "labels": resumed.get("labels"),  # of a classifier
         "token_rows": resumed.get("token_rows"),  # see training/run/model/untrained_tokens.py
+        "grading": resumed.get("grading", dict(GRADING)),  # see training/rl/regrading.py
         "metrics": {},
         "alarms": [],  # a resumed run gets its earlier ones from its checkpoint or its partial results
         "world_size": world_size,
@@ -105,7 +106,6 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         manifest["conventions"] = resumed["conventions"]
     if "fitted_head" in resumed:  # a reward model's verdict reads it
         manifest["fitted_head"] = resumed["fitted_head"]
-    keep_bases(run_dir, old)
     write_json(run_dir / MANIFEST, manifest)
     if base := _local_lora_base(config):
         mark_base(base, run_dir, manifest)

@@ -21,10 +21,18 @@ CHECKSUMS = "checksums.json"  # of a checkpoint's files that DIGESTS does not li
 DIGESTS = "digests.json"  # the last file that is written into a checkpoint
 ADAPTER_MARKS = ".adapters"  # in a run or checkpoint: see store/bases.py
 # The folders of a run that can hold a model.
-MODELS = ("model", "last_model", "critic", "last_policy", "best_policy", "last_sound_policy", "averaged_policy")
+MODELS = (
+    "model",
+    "last_model",
+    "critic",
+    "last_policy",
+    "best_policy",
+    "last_sound_policy",
+    "averaged_policy",
+    "earlier_best_policy",
+)
 PARTS_VERSION = 1
 PARTS = ".parts"  # in a run of score, generate or evaluate: what is done so far
-OLD_PARTS = ".scores"  # the same in a run of score from release 0.1.0
 PARTS_VERSION_FILE = "version.json"  # in PARTS
 JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the source of all its results
 ALL_RESPONSES = "all_responses.jsonl"  # beside it: each prompt with the responses of all policies, equal ones too
@@ -86,7 +94,7 @@ def unnamed_checkpoints(run_dir: Path) -> list[Path]:
 
 def has_parts(run_dir: Path) -> bool:
     """Whether a part of the work stays done, whatever is added."""
-    stored = (path for folder in (PARTS, OLD_PARTS) for path in (run_dir / folder).glob("*/**/*"))
+    stored = (run_dir / PARTS).glob("*/**/*")
     return any(path.is_file() for path in stored) or any(
         (run_dir / name).is_file() for name in (JUDGEMENTS, EXPORT_RECORD)
     )

@@ -32,6 +32,7 @@ class Manifest(TypedDict, total=False):
     restored: str  # when it was last moved back from .replaced/
     started_by: str | None  # a release; resuming does not change it
     extended_from: dict[str, list[Any]]  # the earlier values of each option that was raised in place
+    grading: dict[str, int]  # the version of each type of reward source that has given its newest scores
     rate_changes: list[dict[str, Any]]  # the learning rates that resume=edited has accepted
     command: str | None
     config_digest: str

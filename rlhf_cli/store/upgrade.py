@@ -1,6 +1,6 @@
 """Turn what any release has stored into today's form. No other module asks which release made a run.
 
-Readers apply these functions in memory, and only a resume writes their results (`store/manifest.py`). A step records
+Readers apply these functions in memory, and only a resume writes their results (`runs/directory.py`). A step records
 facts, in the form in which a new run stores them. Steps that depend on the release apply only to a manifest of an
 earlier format, so they never see their own results.
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_object, read_rows, read_yaml
+from rlhf_cli.common.words import is_unspaced
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema import STAGES
@@ -76,6 +77,11 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     if not manifest.get("started_by"):
         # Releases up to 0.3.0 all stored the version "0.1.0". Of these, only 0.3.0 wrote choices.json.
         manifest["started_by"] = "0.3.0" if (run_dir / CHOICES).is_file() else "0.2.0"
+    last = option_in(manifest, "versions.rlhf-cli")
+    if last == "0.1.0":
+        manifest["versions"] = manifest["versions"] | {"rlhf-cli": "0.3.0 or earlier"}
+    manifest["grading"] = _grading(sum(_numbers(last) >= _numbers(first) for first in STATE_RELEASES))
+    manifest["metrics"] = upgrade_metrics(manifest["metrics"], {"raft/length": "text/length"})
     if _started_before(manifest, "0.7.0"):
         manifest["derived"] = _unrecorded_values(run_dir) | manifest["derived"]
     if _started_before(manifest, "0.9.0"):
@@ -129,6 +135,62 @@ def _unrecorded_values(run_dir: Path) -> Values:
         rates = {"optim.lr": option_in(state, "loop.lr"), "ppo.critic_lr": option_in(state, "loop.critic_lr")}
         values |= {option: rate for option, rate in rates.items() if rate}
     return values
+
+
+# --- metrics.jsonl
+
+RENAMED_METRICS = {"tokens": "num_tokens", "episode": "samples", "lr": "learning_rate", "raft/length": "text/length"}
+
+
+def upgrade_metrics(stored: Mapping[str, Any], renamed: Mapping[str, str] = RENAMED_METRICS) -> Values:
+    """Return a line of metrics with today's names."""
+    line = {renamed.get(name, name): value for name, value in stored.items()}
+    if isinstance(longer := line.get("eval_longer_wins"), float):
+        line.setdefault("eval_length_baseline", max(longer, 1 - longer))
+    return line
+
+
+# --- the state of the RL loop in a checkpoint
+
+LOOP_STATE_VERSION = 7
+STATE_RELEASES = ("0.1.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")  # the first with each earlier version
+# The first version of the state in which each type of reward source had its `grading` 1.
+FIRST_GRADED = {
+    **dict.fromkeys(("function", "http", "code", "environment"), 4),
+    "model": 5,
+    **dict.fromkeys(("classifier", "rouge", "math", "judge"), 6),
+}
+CRASHED_TIER = 4  # `Tier.CRASHED`
+
+
+def upgrade_loop_state(stored: Mapping[str, Any]) -> Values:
+    """Return a loop's state with today's fields. That of a supervised run has never changed."""
+    state = dict(stored)
+    version = state.get("version", 1)
+    if "iteration" not in state or version >= LOOP_STATE_VERSION:
+        return state
+    if version == 1:
+        state["evaluations"] = list(map(_with_tiers, state.get("evaluations", ())))
+        if state.get("tax_baseline") is None:
+            state["initial_tax_loss"] = option_in(state, "first_eval.eval_loss")
+    for name in ("training_baseline", "eval_baseline") if version < 6 else ():
+        if any(map(is_unspaced, option_in(state, f"{name}.phrases") or ())):
+            state[name] = None  # each character counted as a word, so a usual opening would look like a new phrase
+    if state.get("line"):
+        state["line"] = upgrade_metrics(state["line"])
+    return state | {"version": LOOP_STATE_VERSION, "grading": _grading(version)}
+
+
+def _grading(state_version: int) -> dict[str, int]:
+    return {name: int(state_version >= first) for name, first in FIRST_GRADED.items()}
+
+
+def _with_tiers(evaluation: Mapping[str, Any]) -> Values:
+    values = evaluation["values"]
+    count = max(map(len, values.values()), default=0)
+    crashes = [CRASHED_TIER * (i in evaluation["crashed"]) for i in range(count)]
+    tiers = dict.fromkeys(values.keys() - {"kl"}, crashes)
+    return {"iteration": evaluation["iteration"], "values": values, "tiers": tiers, "scale": [0.0, 1.0]}
 
 
 # --- config.yaml

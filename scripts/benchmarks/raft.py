@@ -104,7 +104,7 @@ def table(probes: dict[str, list[Probe]], skip: int) -> str:
             "peak MiB above imports": f"{memory_mib(found):,.0f}",
             f"memory ÷ {base}": f"{memory_mib(found) / memory_mib(probes[base]):.2f}",
             "first loss": f"{first['loss']:.3f}",
-            "length": f"{median(metrics['raft/length'] for metrics in later):.1f}",
+            "length": f"{median(metrics['text/length'] for metrics in later):.1f}",
         }
         rows.append(row)
     return markdown(rows)

@@ -202,8 +202,8 @@ def describe_search(program: str, trials: Mapping[float, Trial]) -> str:
 def logged_rates(run_dir: Path) -> str:
     """Return the rates that our run chose."""
     lines = map(json.loads, (run_dir / "metrics.jsonl").read_bytes().splitlines())
-    line = next(line for line in lines if "lr" in line)
-    return f"{line['lr']:.2g}" + (f", critic {line['critic_lr']:.2g}" if "critic_lr" in line else "")
+    line = next(line for line in lines if "learning_rate" in line)
+    return f"{line['learning_rate']:.2g}" + (f", critic {line['critic_lr']:.2g}" if "critic_lr" in line else "")
 
 
 def table_row(program: str, rate: str, seed: int, trial: Trial) -> dict[str, str]:

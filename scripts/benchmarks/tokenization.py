@@ -116,13 +116,9 @@ def anonymous_mib(pid: int) -> float:
 def measure(rows: Path, tokenizer_name: str) -> None:
     from transformers import AutoTokenizer
 
-    try:
-        from rlhf_cli.data.prepare.text import prepare_text
-        from rlhf_cli.data.render.templates import resolve_template
-    except ModuleNotFoundError:  # a baseline before 0.4.0
-        from rlhf_cli.data.dataset import prepare_text
-        from rlhf_cli.data.templates import resolve_template
-    from rlhf_cli.schema import DataConfig
+    from rlhf_cli.data.prepare.text import prepare_text
+    from rlhf_cli.data.render.templates import resolve_template
+    from rlhf_cli.options.schema import DataConfig
 
     tokenizer = AutoTokenizer.from_pretrained(tokenizer_name)
     template = resolve_template("tokenizer", None, tokenizer)

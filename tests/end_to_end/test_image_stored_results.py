@@ -3,7 +3,6 @@
 import json
 import shutil
 from dataclasses import replace
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,12 +11,10 @@ from rlhf_cli.data.kept_images import keep_image
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Episode, Response, Sample
-from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rollout.storage import response_row, sample_of
 from tests.support.http_server import Server
 from tests.support.image_data import images_of
 from tests.support.image_families import write_image, write_image_model
-from tests.support.image_reward_models import Family
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import run_stage, write_rows
 
@@ -87,24 +84,6 @@ def test_ignored_keys_in_the_sides_of_a_scored_pair_stay_ignored(inputs, run, tm
     data = write_rows(tmp_path / "pairs.jsonl", [pair])
     run(("score", tmp_path / "score", [f"data.path={data}", "data.images=ignore", source]))
     assert images_of(tmp_path / "score" / "scores.jsonl") == [()]
-
-
-def stages_with_earlier_keys(ranks, runs):
-    """Partial results stay, under the names that they had while Gemma 4 was scored as an encoder."""
-    with mock.patch.object(Rewards, "revised_models", []), mock.patch("shutil.rmtree"):
-        stages(ranks, runs)
-
-
-def test_earlier_scores_of_a_gemma_4_reward_model_are_not_reused(run, run_on_ranks, tmp_path):
-    family = Family(tmp_path, "gemma4")
-    data = write_rows(tmp_path / "rows.jsonl", [{"prompt": "What?", "response": "A cat."}])
-    common = [f"data.path={data}", f"reward.sources=[{{path: {family.path}}}]"]
-    runs = [("score", str(tmp_path / "score"), common)]
-    run_on_ranks(1, f"{__name__}:stages_with_earlier_keys", runs=runs)
-    (part,) = (tmp_path / "score").glob(".parts/*/part_*.jsonl")
-    write_rows(part, [row | {"score": 99} for row in rows(part)])
-    run(*runs)
-    assert rows(tmp_path / "score" / "scores.jsonl")[0]["score"] != 99
 
 
 def test_a_stored_episode_has_no_field_for_images_and_reads_back_equal():

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-from unittest import mock
 
 import pytest
 import torch
@@ -17,9 +16,7 @@ from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.store.base_record import BASE_RECORD
-from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.store.versions import next_aside_path
-from tests.support import response_runs
 from tests.support.family_runs import FamilyRuns
 from tests.support.rl_cases import rows
 from tests.support.stored_runs import accepted_plan
@@ -122,19 +119,3 @@ def test_an_equal_adapter_on_another_base_is_another_input(runs, without_record,
     for policy, state in ((shutil.copytree(copy, tmp_path / "moved"), "finished"), (old, "unfinished")):
         request = compose_stage("evaluate", [*evaluation(runs, policy), f"run_dir={tmp_path / 'test'}"])
         assert accepted_plan(tmp_path / "test", request.values, "redo").state == state
-
-
-def test_the_responses_of_an_earlier_release_are_reused_only_on_their_base(runs, without_record, tmp_path):
-    old, copy = without_record
-    run_dir = tmp_path / "test"
-    words = evaluation(runs, copy)
-    runs.run_on_ranks(1, f"{__name__}:run_with_old_keys", run_dir=str(run_dir), overrides=words)
-    update_manifest(run_dir, started_by="0.9.0")
-    num_generated, (on_new_base,) = evaluate(runs, run_dir, copy)
-    assert num_generated == 0
-    assert evaluate(runs, run_dir, old)[1] != [on_new_base]
-
-
-def run_with_old_keys(ranks, **arguments):
-    with mock.patch("rlhf_cli.training.run.partial.omits_base", return_value=True):
-        return response_runs.run(ranks, **arguments)

@@ -14,7 +14,6 @@ import pytest
 
 from rlhf_cli.cli import main
 from rlhf_cli.launch.job import request_problems
-from rlhf_cli.runs.directory import freeze
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.pipeline_scripts import NEEDED, SCRIPTS, recorded, write_tool
 from tests.support.stage_cases import compose, write_rows
@@ -118,9 +117,6 @@ def test_each_round_labels_new_prompts(tmp_path):
         return [(config.data.split, config.data.limit) for config in configs]
 
     assert generated() == [("train", 50), ("[50:]", 50), ("[100:]", 50)]
-    (tmp_path / "runs/round_2/answers").mkdir(parents=True)  # of release 0.9.0
-    freeze(tmp_path / "runs/round_2/answers", compose("generate", ("model.path=m", "data.path=p")).values)
-    assert generated() == [("train", 50), ("train", 50), ("[100:]", 50)]
 
 
 def test_the_ranks_of_every_command_shown_divide_every_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,8 @@ import sys
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+from rlhf_cli import __version__
+from tests.releases import RELEASES
 from tests.support import ROOT
 
 PACKAGE = ROOT / "rlhf_cli"
@@ -40,14 +42,9 @@ INNER_LAYERS = {
 }
 
 
-def package_of(parts) -> str:
-    """The root of the package has the version, and installs the old import paths."""
-    return "__init__" if ".".join(parts[:2]) in ("__version__", "compat.moved") else parts[0]
-
-
 def may_import(importer, target) -> bool:
-    mine = package_of(importer)
-    theirs = package_of(target)
+    mine = importer[0]
+    theirs = "__init__" if target[0] == "__version__" else target[0]
     if mine == theirs == "stages":
         return tuple(target[:2]) == importer[:2]
     order = INNER_LAYERS.get(mine, [])
@@ -77,6 +74,20 @@ def test_imports_go_down_only() -> None:
             if upward or (package == "deepspeed" and parts[0] != "distributed"):
                 wrong.append(f"{path.relative_to(PACKAGE)} imports {package}.{name}")
     assert not wrong
+
+
+def test_only_the_migration_asks_which_release_made_a_run():
+    """The manifest's writer copies `started_by`, and the report shows `versions`."""
+    allowed = {"__init__.py": {__version__}, "runs/manifest.py": {"started_by"}, "store/manifest.py": {"started_by"}}
+    names = {"started_by", "versions.rlhf-cli", __version__, *RELEASES}
+    found = {}
+    for path in set(PACKAGE.rglob("*.py")) - {PACKAGE / "store/upgrade.py"}:
+        nodes = ast.walk(ast.parse(path.read_bytes()))
+        if used := {node.value for node in nodes if isinstance(node, ast.Constant)} & names:
+            found[str(path.relative_to(PACKAGE))] = used
+        private = [name for name in imported(path) if name.startswith("rlhf_cli.store.upgrade._")]
+        assert not private, path
+    assert found == allowed
 
 
 def test_all_top_level_names_are_on_the_design_page():

@@ -10,7 +10,8 @@ import typing
 from pathlib import Path
 
 import rlhf_cli
-from rlhf_cli import api, schema
+from rlhf_cli import api
+from rlhf_cli.options import schema
 
 TREE = Path(rlhf_cli.__file__).parent.parent
 ERRORS = ("RlhfError", "ConfigError", "DataError", "RunFailed")

@@ -10,7 +10,6 @@ import pytest
 
 from rlhf_cli.cli import main
 from rlhf_cli.common.files import write_rows
-from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.prompts import open_row
 from rlhf_cli.data.read.sources import open_sources
@@ -20,6 +19,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.function.conventions import detect_convention, read_parameters
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, TrainerState
+from rlhf_cli.training.run.result_key import result_key
 
 QUESTION = {"prompt": "Capital of Peru?", "answer": "Lima"}
 CHAT = {"prompt": [{"role": "user", "content": "Capital of Peru?"}], "answer": "Lima"}
@@ -355,7 +355,7 @@ def test_wrong_kwargs_are_rejected_when_the_source_is_opened(signature, name, ad
 
 def test_kwargs_and_include_prompt_enter_the_keys_of_stored_scores():
     def key(**options):
-        return result_keys(to_dict(RewardSourceConfig(type="function", **options)))[0]
+        return result_key(to_dict(RewardSourceConfig(type="function", **options)))
 
     assert len({key(), key(kwargs={"timeout": 1}), key(kwargs={"timeout": 2}), key(include_prompt=True)}) == 4
 

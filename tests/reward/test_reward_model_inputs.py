@@ -9,12 +9,9 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaConfig
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.compat.reward_inputs import has_misread_inputs
-from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import RewardConfig, build
 from rlhf_cli.reward import open_reward
-from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.training.plan.reward_models import describe_memory, expect_lengths
 from rlhf_cli.training.plan.rl.sources import find_critic
 from tests.support.ppo_models import ppo_config
@@ -190,14 +187,3 @@ def test_the_critic_starts_from_the_policy_if_it_cannot_from_the_reward_model(tm
     critic = find_critic(config, None, str(policy))
     assert critic.path == str(policy)
     assert reason in critic.why_not_reward
-
-
-@pytest.mark.parametrize(
-    ("release", "name", "length", "is_misread"),
-    [("0.5.0", None, 5, False), ("0.5.0", None, 70, True), ("0.5.0", "Own", 5, True), ("0.6.0", "Own", 70, False)],
-)
-def test_stored_scores_of_other_tokens_are_recognized(tmp_path, release, name, length, is_misread):
-    write_model(tmp_path / "rm", name)
-    write_json(tmp_path / "manifest.json", {"started_by": release})
-    sources = open_reward(tmp_path / "rm", trust_remote_code=True).rewards.sources
-    assert has_misread_inputs(tmp_path, sources, [ScoredText((Message("user", "a"),), "no " * length)]) == is_misread

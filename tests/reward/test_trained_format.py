@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from rlhf_cli import api
-from rlhf_cli.compat.corrected_rewards import corrections, evaluation_revisions, score_revisions
 from rlhf_cli.data.rows import Message
 from rlhf_cli.launch.job import request_problems
 from rlhf_cli.reward import open_reward
@@ -74,11 +73,6 @@ def test_every_prompt_gets_the_format_of_training(data, is_earlier, project):
     assert inputs_of(run_dir, [PLAIN], template="none", **options) == ["whyso<eos>"]
     rewards = open_reward(run_dir, device="cpu", **options).rewards
     assert ("template none, trained on plain text" in str(rewards.describe())) is is_text
-    for text in (QUESTION, PLAIN) if is_earlier else ():
-        expected = ["model_format"] * ((text is QUESTION) is is_text)
-        assert corrections(["0.9.0"], None, rewards, None, [text].copy, run_dir) == expected
-        assert evaluation_revisions(rewards.config, [text].copy) == expected
-        assert score_revisions(run_dir, rewards, [text].copy).get("corrections", []) == expected
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])

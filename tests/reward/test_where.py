@@ -6,8 +6,6 @@ from datetime import date
 
 import pytest
 
-from rlhf_cli.compat.foreign_references import has_foreign_references
-from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, build, to_dict
@@ -20,6 +18,7 @@ from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import matches
 from rlhf_cli.stages import score
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
+from rlhf_cli.training.run.result_key import result_key
 from tests.support.http_server import Server, completion, tagged, verdict
 from tests.support.notices import record_notices
 from tests.support.stage_cases import write_rows
@@ -72,13 +71,6 @@ def test_math_grades_an_answer_in_an_object_or_after_code():
     references = ['{"answer": 42}', code + "The answer is 42.\nHope this helps!", code + "```output\n42\n```\nSo 42."]
     responses = ["#### 42"] * 3 + ["#### 41"] * 3
     assert open_reward(type="math").score(None, responses, {"answer": references * 2}) == [1, 1, 1, 0, 0, 0]
-
-
-def test_only_runs_with_such_a_reference_are_corrected():
-    texts = texts_of({"answer": "3"}, {"answer": str(ARGUMENTS)})
-    assert has_foreign_references([RewardSourceConfig(type="math")], texts)
-    assert not has_foreign_references([RewardSourceConfig(type="math")], texts[:1])
-    assert not has_foreign_references([RewardSourceConfig(type="rouge")], texts)
 
 
 @pytest.mark.parametrize(
@@ -205,5 +197,5 @@ def test_the_dry_run_finds_the_rows_of_each_source(tmp_path, capsys):
 def test_stored_scores_keep_their_keys_without_where(kind):
     source = to_dict(RewardSourceConfig(type=kind))
     released = {name: value for name, value in source.items() if name not in ("where", "append_eos")}
-    assert result_keys(source) == result_keys(released)
-    assert set(result_keys(source | {"where": {"n": 1}})).isdisjoint(result_keys(source))
+    assert result_key(source) == result_key(released)
+    assert result_key(source | {"where": {"n": 1}}) != result_key(source)

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt
-from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.reward import source_labels
 from rlhf_cli.options.schema.source_types import type_of
@@ -105,14 +104,11 @@ def sampling_options(run: RunRecord) -> str:
 
 def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     """A run's sources by name. is_total: the stored scores include the weight and the clipping."""
-    defaults = to_dict(RewardSourceConfig())
     sources = {}
     for number, (name, label) in enumerate(source_labels(run.sources).items()):
         kind = type_of(run.sources[number])
-        source = defaults | {"show_reasoning": kind.reads("show_reasoning")} | run.sources[number]
+        source = run.sources[number]
         options = {key: value for key, value in source.items() if key not in NOT_SCORING}
-        if not kind.is_model:
-            del options["max_length"]  # its default has changed
         options["content"] = content_of(run, f"reward.sources[{number}].path", source["path"])
         options["normalized"] = run.normalizes_models and kind.is_model
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):

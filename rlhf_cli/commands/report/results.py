@@ -203,9 +203,7 @@ def _accuracy(run: RunRecord) -> Cell:
 
 
 def _length_baseline(run: RunRecord) -> Cell:
-    """In either direction; releases up to 0.4.0 logged only how often the longer response wins."""
-    longer = run.last("eval_longer_wins")
-    accuracy = run.last("eval_length_baseline") or (None if longer is None else max(longer, 1 - longer))
+    accuracy = run.last("eval_length_baseline")
     return None if accuracy is None else f"{accuracy:.3f}"
 
 
@@ -287,7 +285,7 @@ def time_and_memory(runs: Sequence[RunRecord]) -> Table:
         "wall-clock time": _wall_clock,
         "time in steps": _time,
         **{phase: lambda run, phase=phase: duration(phases(run).get(phase)) for phase in (*PHASES, OTHER)},  # type: ignore[misc]
-        "responses": _last(",.0f", "episode"),
+        "responses": _last(",.0f", "samples"),
         "tokens": _last(",.0f", "num_tokens"),
         "tokens/s": _mean(",.0f", "perf/tokens_per_s"),
         "MFU": _mean(".3f", "perf/mfu"),

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
@@ -34,6 +35,7 @@ from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.run_files import read_run_config
+from rlhf_cli.store.upgrade import upgrade_metrics
 
 T = TypeVar("T")
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
@@ -211,11 +213,7 @@ class RunRecord(RunMetrics):
     def versions(self) -> Row | None:
         """Of the packages, by name; None if the manifest has none."""
         found = self.manifest.get("versions")
-        if not isinstance(found, dict):
-            return None
-        if found.get("rlhf-cli") == "0.1.0":  # three releases stored this number
-            return found | {"rlhf-cli": "0.3.0 or earlier"}
-        return found
+        return found if isinstance(found, dict) else None
 
     def last(self, *names: str) -> float | None:
         """That of the model which a finished run has made, and which need not be the last one; else the newest."""
@@ -307,7 +305,7 @@ def read_run(path: Path, name: str) -> RunRecord:
     return RunRecord(
         name=name,
         stage=str(manifest.get("stage") or config.get("stage") or "unknown"),
-        lines=sorted(_rows(path / "metrics.jsonl", problems, has_step), key=lambda row: row["step"]),
+        lines=sorted(map(upgrade_metrics, _rows(path / "metrics.jsonl", problems, has_step)), key=itemgetter("step")),
         sources=entries(reward, "sources") if isinstance(reward, dict) else [],
         path=path,
         manifest=manifest,

@@ -11,7 +11,7 @@ from rlhf_cli.config.recipes import default_values
 from rlhf_cli.options.automatic import block
 from rlhf_cli.options.schema import STAGES, flatten, known_keys, to_dict
 from rlhf_cli.options.schema.options import item_class
-from rlhf_cli.options.schema.reward import OWN_MOMENTS, RewardSourceConfig
+from rlhf_cli.options.schema.reward import OWN_MOMENTS
 from rlhf_cli.reporting.tables import Cell, Table, cut
 
 # What must be the same for the rewards of two runs to be comparable.
@@ -37,8 +37,6 @@ def differences(runs: Sequence[RunRecord]) -> list[str]:
                     value = _value(run.config, "generation.temperature")
                 if key == "reward.normalize" and _value(run.config, "reward.moments") in OWN_MOMENTS:
                     value = False  # the logged rewards keep their scale
-                if key == "reward.sources" and run.sources:  # earlier releases stored fewer options
-                    value = [to_dict(RewardSourceConfig()) | source for source in run.sources]
                 names.setdefault(as_typed(value), []).append(run.name)
         if len(names) > 1 and any(value.startswith("[{") for value in names):  # too long to be read here
             found.append(f"{key} differs: " + "; ".join(map(", ".join, names.values())) + " (see the settings)")

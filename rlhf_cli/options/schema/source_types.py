@@ -1,6 +1,6 @@
 """The types of reward sources, each with all that the rest of the package may ask about it."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from rlhf_cli.options.schema.options import InputKind
@@ -15,6 +15,7 @@ class SourceType(NamedTuple):
         options: Those that it reads, separated by spaces. An option that no type lists applies to all.
         required: The options that must be set, each with a description for the error.
         defaults: Those that differ from the defaults in RewardSourceConfig.
+        grading: Raise it when the type scores the same response differently. Stored scores are then not reused.
         path_kind: What the option `path` names.
         is_model: Each rank loads its weights.
         is_learned: Its score is a model's opinion, whose errors a policy can exploit.
@@ -33,6 +34,7 @@ class SourceType(NamedTuple):
     options: str = ""
     required: Mapping[str, str] = {}
     defaults: Mapping[str, Any] = {}
+    grading: int = 1
     path_kind: InputKind = "file"
     is_model: bool = False
     is_learned: bool = False
@@ -99,6 +101,7 @@ SOURCE_TYPES = {
         "1 for the reference answer",
         "math.source:MathSource",
         "reference time_limit",
+        grading=2,
         is_verifier=True,
         is_bounded=True,
         has_workers=True,
@@ -122,6 +125,7 @@ SOURCE_TYPES = {
             "model": "the model's name on the server",
         },
         defaults={"timeout": 600.0},  # a reasoning model may take minutes for a verdict
+        grading=2,
         is_learned=True,
         is_local=False,
         is_bounded=True,
@@ -135,6 +139,13 @@ SOURCE_TYPES = {
         is_verifier=True,
     ),
 }
+
+GRADING = {name: kind.grading for name, kind in SOURCE_TYPES.items()}
+
+
+def regraded_types(stored: Mapping[str, int], types: Iterable[str]) -> list[str]:
+    """Return those of these types that score differently than with a stored copy of GRADING."""
+    return sorted({name for name in types if stored.get(name) != GRADING[name]})
 
 
 def type_of(source: Mapping[str, Any]) -> SourceType:

@@ -27,10 +27,10 @@ from rlhf_cli.training.rl.generation import SampleGenerator, response_limits
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work, text_metrics
 from rlhf_cli.training.rl.micro_batches import count_tokens
+from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.startup import (
     load_models,
-    migrate_state,
     open_generator,
     open_prompts,
     plan_training,
@@ -114,7 +114,7 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
     prepare_rewards(models, prompts, state)
     generator = open_generator(models, prompts)
     config = try_models(generator, longest, run)
-    migrate_state(state, checkpoint, models, prompts)
+    forget_regraded_scores(state, checkpoint, config, run)
     loop = DistillLoop(state, generator, prompts, longest, checkpointer, config.distill, text)
     loop.rewind_logs()
 

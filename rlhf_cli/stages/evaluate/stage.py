@@ -25,8 +25,6 @@ import torch
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.common.wrapping import print_wrapped
-from rlhf_cli.compat.corrected_rewards import evaluation_revisions
-from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
 from rlhf_cli.data.render.templates import describe as describe_template
@@ -37,6 +35,7 @@ from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.options.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
+from rlhf_cli.options.schema.source_types import GRADING
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import JUDGE
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
@@ -326,12 +325,9 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     inputs = source_keys(run, [source.path for source in config.reward.sources]) if run.ranks.is_main else []
     reward = config.reward
     options = to_dict(RewardConfig(reward.sources, reward.normalizes_models, reward.clip)) | {"batch_size": None}
-    has_grader = any(not source.is_model for source in config.reward.sources)
-    grading: list[Any] = [GRADING] if has_grader else []
-    grading.append("inputs 3")  # as of 0.8.0; the manifest cannot tell, since the parts may outlive it
-    grading += from_main(lambda: evaluation_revisions(reward, lambda: candidates[0].texts))
+    grading: list[Any] = [GRADING[source.type] for source in reward.sources]
     modes = [source.images for source in config.reward.sources]
-    if candidates[0].questions.has_images and "ignore" in modes:  # `result_keys` omits every option of this name
+    if candidates[0].questions.has_images and "ignore" in modes:  # `result_key` omits every option of this name
         grading.append(modes)
     for candidate in candidates:
         score = partial(score_texts, run, rewards, candidate.texts)

@@ -44,10 +44,10 @@ from rlhf_cli.stages.ppo.update import Updater, learning_rates
 from rlhf_cli.training.plan.rl.dry_run import longest_context
 from rlhf_cli.training.rl.engine_check import EngineCheck
 from rlhf_cli.training.rl.loop import IterationLoop
+from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.startup import (
     load_models,
-    migrate_state,
     open_generator,
     open_prompts,
     plan_training,
@@ -96,7 +96,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     prepare_rewards(models, prompts, state)
     generator = open_generator(models, prompts)
     config = try_models(generator, longest, run)
-    migrate_state(state, checkpoint, models, prompts)
+    forget_regraded_scores(state, checkpoint, config, run)
     loop = IterationLoop(state, generator, prompts, longest, checkpointer)
     loop.rewind_logs()
 
@@ -210,7 +210,8 @@ def train_on_rollout(
 def describe_resumed_rate(config: PpoConfig, state: PpoState, run: Run[PpoConfig]) -> str:
     """The learning rate jumps when a run is extended, since its schedule then has another length."""
     ppo = config.ppo
-    rate = learning_rates(config, state.iteration * config.iterations.num_steps)["lr"]
-    before = "".join(f" from {line['lr']:.2g}" for line in read_metrics(run.run_dir)[-1:] if "lr" in line)
+    rate = learning_rates(config, state.iteration * config.iterations.num_steps)["learning_rate"]
+    last = [line["learning_rate"] for line in read_metrics(run.run_dir)[-1:] if "learning_rate" in line]
+    before = f" from {last[0]:.2g}" if last else ""
     schedule = f"{config.optim.schedule} schedule of {ppo.num_iterations} iterations"
     return f"the optimizer's state is restored; the learning rate goes{before} to {rate:.2g} ({schedule})"

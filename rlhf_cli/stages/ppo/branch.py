@@ -13,12 +13,14 @@ from rlhf_cli.options.automatic.facts import EPISODES
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.schema import PpoConfig, to_dict
 from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.source_types import GRADING, regraded_types
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.branch_point import BRANCH, BRANCH_STATE
 from rlhf_cli.store.layout import is_checkpoint
 from rlhf_cli.store.manifest import read_json_object, read_manifest, with_derived_values
+from rlhf_cli.store.upgrade import upgrade_loop_state
 
 STATISTICS = "reward_statistics.json"  # in a finished run
 REWARD = ("reward.sources", "environment.path", *EPISODES)  # the options that decide the sources' values
@@ -32,6 +34,7 @@ class Handover(NamedTuple):
         cursor: Prompts taken so far.
         kl_coef: The coefficient with which a controller continues.
         statistics: See `_statistics`; {} if they are unknown.
+        grading: See `RlState`.
     """
 
     policy_iteration: int
@@ -39,6 +42,7 @@ class Handover(NamedTuple):
     cursor: int
     kl_coef: float
     statistics: dict[str, Any]
+    grading: Mapping[str, int]
 
 
 def store_statistics(run_dir: Path, state: Any) -> None:
@@ -56,10 +60,10 @@ def _statistics(state: Mapping[str, Any]) -> dict[str, Any]:
 
 def _of_checkpoint(checkpoint: Path) -> Handover:
     stored = read_json_object(checkpoint / BRANCH / BRANCH_STATE, f"; delete {checkpoint / BRANCH}")
-    state = stored["loop"]
-    has_statistics = state.get("version", 1) > 1 and not stored["has_later_edits"]
-    statistics = _statistics(state) if has_statistics else {}
-    return Handover(state["iteration"], state["iteration"], state["cursor"], state["kl_coef"], statistics)
+    state = upgrade_loop_state(stored["loop"])
+    statistics = {} if stored["has_later_edits"] or "moments" not in state else _statistics(state)
+    iteration = state["iteration"]
+    return Handover(iteration, iteration, state["cursor"], state["kl_coef"], statistics, state["grading"])
 
 
 def _of_finished_run(run_dir: Path, stored: PpoConfig, config: PpoConfig, num_prompts: int) -> Handover:
@@ -72,7 +76,8 @@ def _of_finished_run(run_dir: Path, stored: PpoConfig, config: PpoConfig, num_pr
         size = stored.ppo.rollout_batch_size if delivered == last else 0  # otherwise it is the logged one
         kl_coef = next_kl_coef(line["objective/kl_coef"], line["objective/kl"], size, config.ppo, line["text/length"])
     cursor = round(logged[-1]["epoch"] * num_prompts)
-    return Handover(delivered, last, cursor, kl_coef, read_object(run_dir / STATISTICS))
+    grading = read_manifest(run_dir).get("grading", GRADING)
+    return Handover(delivered, last, cursor, kl_coef, read_object(run_dir / STATISTICS), grading)
 
 
 def _continues_controller(config: PpoConfig, parent: PpoConfig) -> bool:
@@ -109,7 +114,8 @@ def branch_state(resolver: Resolver, num_prompts: int, data_digest: str | None) 
 
     has_same_values = config.reward.normalizes_models == stored.reward.normalizes_models
     has_same_reward = has_same_values and not resolver.parent.differs(to_dict(config), REWARD)
-    statistics = given.statistics if has_same_reward else {}
+    is_regraded = regraded_types(given.grading, [source.type for source in config.reward.sources])
+    statistics = given.statistics if has_same_reward and not is_regraded else {}
     if config.reward.has_running_moments and not statistics:
         lines.append("running reward statistics start again, since none were stored for this reward")
     fields |= _inherited_statistics(config, stored, statistics, data_digest)

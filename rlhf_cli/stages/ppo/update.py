@@ -120,7 +120,7 @@ class Updater:
         metrics = self._backward_policy(batch, rows, num_tokens)
         if self.ptx is not None:
             metrics[PTX] = self.ptx.backward(self.policy, step, self.config.train.micro_batch_size, self.pad_id)
-        grad_norms = {"grad_norm": self.policy.step(rates["lr"])}
+        grad_norms = {"grad_norm": self.policy.step(rates["learning_rate"])}
         skipped = self.policy.skipped
         if self.critic is not None:
             metrics |= self._backward_critic(self.critic, batch, rows, num_tokens, return_scale)
@@ -286,11 +286,11 @@ def loss_weights(lengths: Tensor, average: str, max_length: int) -> Tensor:
 
 
 def learning_rates(config: PpoConfig, step: int) -> dict[str, float]:
-    """Return `lr`, and `critic_lr` if there is a critic, for an optimizer step of the run (0 is the first)."""
+    """Return `learning_rate`, and `critic_lr` if there is a critic, for an optimizer step (0 is the first)."""
     ppo = config.ppo
     optim = config.optim
     assert optim.lr > 0, "see options/automatic/optimization.py"
-    rates = {"lr": learning_rate(optim, step, ppo.total_steps)}
+    rates = {"learning_rate": learning_rate(optim, step, ppo.total_steps)}
     if ppo.has_critic:
         rates["critic_lr"] = learning_rate(replace(optim, lr=ppo.critic_lr or optim.lr), step, ppo.total_steps)
     return rates

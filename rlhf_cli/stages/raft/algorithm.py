@@ -49,11 +49,11 @@ from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work
 from rlhf_cli.training.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.scoring import CollectingFailed
 from rlhf_cli.training.rl.startup import (
     load_models,
-    migrate_state,
     open_generator,
     open_prompts,
     plan_training,
@@ -73,7 +73,7 @@ SUMMARY = (
     "raft/reward_selected",
     "raft/kl",
     "raft/kl_stderr",
-    "raft/length",
+    "text/length",
     "raft/distinct_2",
     "raft/discarded",
     "loss",
@@ -122,7 +122,7 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     prepare_rewards(models, prompts, state)
     generator = open_generator(models, prompts)
     config = try_models(generator, longest, run)
-    migrate_state(state, checkpoint, models, prompts)
+    forget_regraded_scores(state, checkpoint, config, run)
     loop = RaftLoop(state, generator, prompts, longest, checkpointer)
     loop.rewind_logs()
 

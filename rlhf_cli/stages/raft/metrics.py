@@ -23,7 +23,7 @@ from rlhf_cli.training.rl.metrics import reward_metrics, text_metrics
 # Self-BLEU compares every pair of responses, so it is measured on a sample.
 BLEU_PROMPTS = 32
 BLEU_RESPONSES = 4
-RENAMED = {"text/length": "raft/length", "text/distinct_1": "raft/distinct_1", "text/distinct_2": "raft/distinct_2"}
+RENAMED = {"text/distinct_1": "raft/distinct_1", "text/distinct_2": "raft/distinct_2"}
 
 
 def report_iteration(
@@ -41,7 +41,7 @@ def report_iteration(
         "reward": f"{line['train_reward']:.3f}",
         "KL": kl_cell(line["raft/kl"], line.get("raft/kl_stderr")),
         "selected": f"{line['raft/reward_selected']:.3f}",
-        "length": f"{line['raft/length']:.0f}",
+        "length": f"{line['text/length']:.0f}",
         "tokens/s": f"{line['perf/rollout_tokens_per_s']:,.0f}",
     }
     symptoms = find_symptoms(config, samples, scores)

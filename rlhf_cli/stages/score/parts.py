@@ -11,13 +11,13 @@ from typing import Any
 
 from rlhf_cli.common.files import check_space, sync, write_rows
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.read.sources import Source
-from rlhf_cli.data.rows import TRANSCRIPT, ParsedRow
+from rlhf_cli.data.rows import ParsedRow
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import ScoreConfig, to_dict
+from rlhf_cli.options.schema.source_types import GRADING
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText
@@ -31,9 +31,8 @@ PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together
 def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "") -> dict[str, Any]:
     """What the scores depend on. `images` is their digest."""
     values, sources = to_dict(run.config), run.config.reward.sources
-    # One file must not mix the verdicts of two versions of a grader.
-    grading = {"grading": GRADING} if any(source.kind.is_grader for source in sources) else {}
-    return grading | {
+    return {
+        "grading": [GRADING[source.type] for source in sources],
         "data": [entry["digest"] for entry in info] + ([images] if images else []),
         "options": [values["data"], values["reward"]],
         "sources": source_keys(run, [source.path for source in sources]),
@@ -41,7 +40,7 @@ def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "
 
 
 def discard_outdated_parts(run: Run[ScoreConfig], sources: list[Source], parts: Path, whole_groups: bool) -> None:
-    """Remove the stored parts that are corrupt, or whose rows an earlier release parsed differently."""
+    """Remove the stored parts that are corrupt, or whose rows are now parsed differently."""
     outdated = set(parts.glob("part_*.jsonl"))
     if not outdated:
         return
@@ -62,8 +61,7 @@ def discard_outdated_parts(run: Run[ScoreConfig], sources: list[Source], parts: 
 
 
 def _without_scores(line: dict[str, Any]) -> str:
-    ignored = (*SCORE_KEYS, TRANSCRIPT)  # releases before 0.8.0 did not write the latter
-    return json.dumps({key: value for key, value in line.items() if key not in ignored}, default=str)
+    return json.dumps({key: value for key, value in line.items() if key not in SCORE_KEYS}, default=str)
 
 
 def part_path(parts: Path, number: int) -> Path:

@@ -16,7 +16,6 @@ import torch
 
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.notices import kept_with, notify
-from rlhf_cli.compat.corrected_rewards import score_revisions
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object, from_main
@@ -79,8 +78,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     if ranks.is_main:
         shown = reward_inputs(config.reward, rewards.sources, _first_texts(config, rewards))
         show_inputs(run.display, EXAMPLE, shown, is_detail=True)
-    revised = from_main(lambda: score_revisions(run_dir, rewards, lambda: _all_texts(config)))
-    parts = broadcast_object(open_unfinished(run, made_from(run, info, images) | revised) if ranks.is_main else Path())
+    parts = broadcast_object(open_unfinished(run, made_from(run, info, images)) if ranks.is_main else Path())
     from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.needs_groups))
 
     run.watch.loop_started()

@@ -308,9 +308,7 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         return {
             "step": state.iteration,
-            "episode": state.episodes,
             "epoch": round(state.cursor / len(self.generator.prompts), 6),
-            "tokens": state.tokens,
             "num_tokens": state.tokens,
             "samples": state.episodes,
             "seconds": round(state.seconds, 3),

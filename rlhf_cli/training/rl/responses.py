@@ -100,7 +100,7 @@ def responses_folder(
     options = [schema.to_dict(model) | {"path": place}, drawn | {"batch_size": None}]
     if sampling.vllm.arguments:
         options.append(sampling.vllm.arguments)
-    if any(map(kept_part, sampling.stop)):  # releases before 0.7.0 stored these responses without the tag
+    if any(map(kept_part, sampling.stop)):
         options.append({"keeps_closing_tags": True})
     environment = run.config.environment
     if environment.is_enabled:
@@ -108,7 +108,7 @@ def responses_folder(
         names = ["path", "agent", *(f"tools[{number}].path" for number in range(len(environment.tools)))]
         code += filter(None, (code_key(run, f"environment.{name}") for name in names))
         described = schema.to_dict(environment) | {"timeout": None, "max_concurrent": None, "code": code}
-        if not environment.agent:  # releases without these options made the same folder
+        if not environment.agent:
             del described["agent"], described["extra_prompt_tokens"]
         options.append(described)
     numbers = [settings.samples_per_prompt, settings.seed]

@@ -51,4 +51,6 @@ class RlCheckpointer(Checkpointer):
         count = 1 if models.average is None else 2
         if plan is not None and plan.keeps_best:  # the best and the last sound one, which may also wait on the disk
             count += 2 if self.policy_weights.hold is not None else 4
+        if self._state.earlier_best_step is not None:
+            count += 1
         return count + self._num_extra_policies()

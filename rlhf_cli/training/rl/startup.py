@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
-from pathlib import Path
 from typing import TypeVar
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
-from rlhf_cli.compat.rl_state import recount_words, upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.episode import ToolProtocol
@@ -28,17 +23,12 @@ from rlhf_cli.training.plan.rl.dry_run import plan_memory
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import largest_pass
 from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
-from rlhf_cli.training.rl.evaluation.held_out import (
-    record_evaluation,
-)
-from rlhf_cli.training.rl.evaluation.signs import baseline_of
 from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_prompts
-from rlhf_cli.training.run.data.subsets import pick_prompts
 from rlhf_cli.training.run.model.response_limit import measure_limit
 from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.session import Run
@@ -132,15 +122,3 @@ def try_models(generator: SampleGenerator, longest: int, run: Run[ConfigT]) -> C
     models.config = config
     expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
     return config
-
-
-def migrate_state(state: RlState, checkpoint: Path | None, models: Models, prompts: PreparedPrompts) -> None:
-    """Convert the state of an earlier release, and forget the scores that a later one has corrected."""
-    config = models.config
-    version = None
-    if checkpoint is not None:
-        version = saved_state(checkpoint).get("version", 1)
-        held_out, _ = pick_prompts(prompts, config.eval, config.reward.sources)
-        upgrade_state(state, version, models, len(held_out), partial(record_evaluation, config, state))
-        recount_words(state, version, models, len(held_out), baseline_of)
-    forget_corrected_scores(state, version, models, prompts)

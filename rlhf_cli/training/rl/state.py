@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from rlhf_cli.options.schema.source_types import GRADING
+from rlhf_cli.store.upgrade import LOOP_STATE_VERSION
 from rlhf_cli.training.rl.evaluation.record import Evaluation
 from rlhf_cli.training.rl.evaluation.signs import Baseline
 
@@ -15,7 +17,8 @@ class RlState:
 
     Attributes:
         data_digest: Identifies the data that the run started with.
-        version: Of this format; compat/rl_state.py converts earlier ones. 3 and 4 differ only in their scores.
+        version: Of this format; store/upgrade.py converts earlier ones.
+        grading: The version of each type of reward source that has given the stored scores.
         iteration: Finished iterations.
         steps: Optimizer steps so far.
         cursor: Prompts taken so far.
@@ -28,6 +31,7 @@ class RlState:
         first_eval, last_eval, best_eval, sound_eval: The metrics of these evaluations.
         best_step: The iteration of the best evaluation, whose weights are kept.
         sound_step: The iteration of the last eligible evaluation, whose weights are kept too.
+        earlier_best_step: The best one before the reward was regraded, whose weights are kept but do not compete.
         training_baseline, eval_baseline: The signs of collapse in the first iteration and the first evaluation.
         needs_evaluation: The last iteration has raised a new alarm, or has moved the KL far enough.
         evaluated_kl: The KL in training when that last happened, less its standard error.
@@ -46,7 +50,8 @@ class RlState:
     """
 
     data_digest: str
-    version: int = 6
+    version: int = LOOP_STATE_VERSION
+    grading: dict[str, int] = field(default_factory=GRADING.copy)
     iteration: int = 0
     steps: int = 0
     cursor: int = 0
@@ -63,6 +68,7 @@ class RlState:
     best_eval: dict[str, float] = field(default_factory=dict)
     best_step: int | None = None
     sound_step: int | None = None
+    earlier_best_step: int | None = None
     sound_eval: dict[str, float] = field(default_factory=dict)
     training_baseline: Baseline | None = None
     eval_baseline: Baseline | None = None

@@ -12,8 +12,6 @@ from typing import Any, TypeVar
 
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import KEPT, kept_with, notify
-from rlhf_cli.compat.result_keys import earlier_keys, result_keys
-from rlhf_cli.compat.unkeyed_bases import omits_base
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import ModelError
@@ -24,6 +22,7 @@ from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.base_record import digest_base
 from rlhf_cli.store.layout import PARTS, PARTS_VERSION, PARTS_VERSION_FILE
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.result_key import result_key
 from rlhf_cli.training.run.session import Run
 
 MADE = "made.json"
@@ -40,11 +39,7 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     """
     root = run.run_dir / PARTS
     by_content = _without_paths(made_from, _contents(run))
-    key = result_keys(with_variable_values(by_content, to_dict(run.config)))[0]
-    by_reference = result_keys(by_content)[0]  # releases up to 0.8.0 knew a variable only by its name
-    folders = [root / name for name in (key, by_reference, *earlier_keys(run.run_dir, made_from))]
-    # Results keep the name that an earlier release gave them, because the names of others are derived from it.
-    parts = next((folder for folder in folders if folder.is_dir()), folders[0])
+    parts = root / result_key(with_variable_values(by_content, to_dict(run.config)))
     others = [path for path in root.glob("*") if path.is_dir() and path != parts]
     if alone and others:
         notify("started_over", "the data, a model or a grader has changed; discarding the partial results of this run")
@@ -82,7 +77,7 @@ def input_digest(run: Run, path: str | None) -> str:
     digest = of_runs.get(str(place)) or (digest_file(place) if place.is_file() else digest_tree(place))
     with suppress(ModelError):  # it is no model
         found = find(place)
-        if found.base and Path(found.base).is_dir() and not omits_base(run.run_dir, found):
+        if found.base and Path(found.base).is_dir():
             digest += "".join(digest_base(found.base).values())
     return digest
 
@@ -90,7 +85,7 @@ def input_digest(run: Run, path: str | None) -> str:
 def code_key(run: Run, option: str) -> str:
     """The part of a key that covers an option's Python file with the modules that it imports. Rank 0 only.
 
-    It is empty for the code that the run first saw, so the keys of releases that recorded no modules stay valid.
+    It is empty for the code that the run first saw.
     """
     digests = code_digests(recorded_inputs(run.run_dir, read_manifest(run.run_dir)), option)
     path = run.run_dir / PARTS / FIRST_CODE

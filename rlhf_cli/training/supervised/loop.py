@@ -330,7 +330,6 @@ class Loop:
             **{name: total / data.samples for name, total in totals.items()},
             "grad_norm": grad_norm,
             "learning_rate": lr,
-            "tokens": state.tokens,
             "num_tokens": state.tokens,
             "samples": state.samples,
             **step_metrics,

@@ -54,7 +54,7 @@ def test_the_policy_learns_and_every_line_says_how_far_it_has_come(learnt: Path)
     assert found[-1]["optimizer_steps"] == 8 * 2 * 2
     counters = {"step", "episode", "epoch", "tokens", "num_tokens", "samples", "seconds"}
     assert all(counters <= line.keys() for line in found), "that of the evaluation before the first iteration, too"
-    assert (found[0]["samples"], found[0]["tokens"]) == (0, 0)
+    assert (found[0]["samples"], found[0]["num_tokens"]) == (0, 0)
     assert all(earlier["seconds"] < later["seconds"] for earlier, later in pairwise(found)), "evaluations count as well"
     for earlier, later in pairwise(found):
         phases = [value for name, value in later.items() if re.fullmatch(r"perf/[a-z]+_s", name)]

@@ -258,7 +258,7 @@ def test_target_kl_ends_the_iteration_after_the_step_that_went_too_far(run_on_ra
     metrics, *ended = train(target_kl=1e-3)
     assert ended == [1, True]
     assert metrics["policy/approxkl_avg"] > 1e-3
-    assert metrics["lr"] == pytest.approx(2e-3 * 8 / 12), "of the last step that was made, number 4 of 12"
+    assert metrics["learning_rate"] == pytest.approx(2e-3 * 8 / 12), "of the last step that was made, number 4 of 12"
     assert train(target_kl=10.0)[1:] == (4, False)
     assert train(target_kl=1e-3, ppo_epochs=1, num_mini_batches=1)[1:] == (1, False), "nothing was left to leave out"
 

@@ -153,7 +153,7 @@ def test_the_metrics_are_those_of_the_responses(learnt: Path) -> None:
             (0.5 if "k" in row["response"] else row["reward/function"], "r" in row["response"]) for row in held_out
         ]
         expected = {
-            "raft/length": np.mean([row["tokens"] for row in written[::4]]), "raft/reward_eval": line["eval_reward"],
+            "text/length": np.mean([row["tokens"] for row in written[::4]]), "raft/reward_eval": line["eval_reward"],
             "eval_reward": np.mean([-0.1 if is_discarded else reward for reward, is_discarded in by_rule]),
             "optimizer_steps": steps, "learning_rate": 0.01,
         }  # fmt: skip
@@ -162,7 +162,7 @@ def test_the_metrics_are_those_of_the_responses(learnt: Path) -> None:
                      "perf/train_s", "perf/rollout_tokens_per_s", "perf/mfu", "rules/r", "rules/k"):  # fmt: skip
             assert line[name] >= 0, name
     assert (found[0]["raft/kl"] == 0.0, found[-1]["raft/kl"] == 0.0) == (True, False)
-    assert found[-1]["tokens"] == sum(row["tokens"] for i in range(1, 6) for row in responses(learnt, i))
+    assert found[-1]["num_tokens"] == sum(row["tokens"] for i in range(1, 6) for row in responses(learnt, i))
     metrics = read_manifest(learnt)["metrics"]
     assert (metrics["optimizer_steps"], metrics["episodes"]) == (steps, 5 * 64)
     assert metrics["eval_reward"] == found[-1]["eval_reward"], "of the last policy, which is model/"

@@ -119,7 +119,14 @@ def test_two_ranks_get_the_results_of_separate_generations(run, options, tmp_pat
     for line, expected in zip(read_metrics(tmp_path / "together"), read_metrics(tmp_path / "separate"), strict=True):
         # With a lag, the slots decide whether a batch has any token of the current weights.
         assert line.keys() ^ expected.keys() <= ({"rollout/logprob_gap"} if line.get("rollout/max_lag") else set())
-        for name in line.keys() & {"tokens", "episode", "train_reward", "objective/scores", "eval_reward", "eval_kl"}:
+        for name in line.keys() & {
+            "num_tokens",
+            "samples",
+            "train_reward",
+            "objective/scores",
+            "eval_reward",
+            "eval_kl",
+        }:
             assert line[name] == pytest.approx(expected[name], abs=1e-3), name
         assert line.get("rollout/max_lag", 0) <= 2
         assert line.get("rollout/prefilled_tokens", 1) > 0 or line["rollout/max_lag"]

@@ -69,7 +69,7 @@ REWARD = ("train_reward", "objective/scores", "raft/reward_policy")
 EVAL_REWARD = ("eval_reward", "raft/reward_eval")
 KL = ("objective/kl", "raft/kl")
 DISTINCT_2 = ("text/distinct_2", "raft/distinct_2")
-LENGTH = ("text/length", "raft/length")
+LENGTH = ("text/length",)
 
 LEARNING_RATE_PANEL = Panel("Learning rate", "learning rate", ("learning_rate",))
 ENTROPY_PANEL = Panel("Policy entropy", "nats per token", ("policy/entropy_avg",))

@@ -26,6 +26,7 @@ LAST = "last_policy"
 BEST = "best_policy"
 SOUND = "last_sound_policy"
 AVERAGED = "averaged_policy"
+EARLIER_BEST = "earlier_best_policy"
 
 Weights = Mapping[str, Tensor]
 
@@ -87,6 +88,8 @@ class Delivery:
             kept[BEST] = state.best_step
         if state.sound_step is not None and state.sound_step not in (*saved, state.best_step):
             kept[SOUND] = state.sound_step
+        if state.earlier_best_step is not None:
+            kept[EARLIER_BEST] = state.earlier_best_step
         return kept
 
     def check(self, measure_probe: Callable[[], list[float]], advice: str) -> None:
@@ -104,7 +107,7 @@ class Delivery:
         if not state.probe:
             return
         probe = measure_probe() if iteration == state.iteration else self._kept_probe()
-        if not probe:  # the checkpoints of 0.6.0 have none of the last eligible policy
+        if not probe:
             return
         if iteration != state.iteration:
             advice = f"It is from iteration {iteration} of {state.iteration}; compare it with {LAST}/"
@@ -165,6 +168,10 @@ class Delivery:
             lines.append(f"{AVERAGED}/ is the moving average (ppo.ema, not evaluated) at iteration {state.iteration}.")
         if SOUND in directories and state.sound_step is not None:
             lines.append(f"{describe_kept(self.config, state, SOUND, state.sound_step)} It is the last eligible one.")
+        if EARLIER_BEST in directories:
+            lines.append(
+                f"{EARLIER_BEST}/ is from iteration {state.earlier_best_step}, the best by the earlier scores."
+            )
         if CRITIC in directories and self.outcome.iteration != state.iteration:
             lines.append(f"critic/ belongs to {LAST}/.")
         return lines

@@ -187,9 +187,9 @@ def value_columns(config: RlConfig, evaluation: Evaluation, first: Evaluation) -
 
 
 def update_stored_values(config: RlConfig, state: RlState, run_dir: Path) -> None:
-    """Correct the scores and gains in samples/ that an upgrade or a lower floor has changed. Only rank 0 calls it.
+    """Correct the scores and gains in samples/ that a lower floor has changed. Only rank 0 calls it.
 
-    Sweeps and reports rank a run by these gains. The files of releases up to 0.5.0 have none, and stay as they are.
+    Sweeps and reports rank a run by these gains.
     """
     files = evaluation_files(run_dir)
     for evaluation in state.evaluations:
@@ -215,7 +215,7 @@ def open_tax_meter(models: Models, state: RlState) -> TaxMeter | None:
 
 
 def tax_metrics(meter: TaxMeter, policy: Engine, iteration: int) -> dict[str, float]:
-    """Measure the alignment tax. The loss is also logged under its released names, eval_loss and eval_perplexity."""
+    """Measure the alignment tax. The loss is also logged as eval_loss and eval_perplexity."""
     metrics = meter.evaluate(policy, iteration)
     return loss_metrics(metrics["eval_tax_loss"]) | metrics if metrics else {}
 

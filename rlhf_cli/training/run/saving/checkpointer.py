@@ -236,7 +236,7 @@ class Checkpointer:
             other_step: An earlier step whose weights are still needed.
             is_optional: Warn instead of raising RunFailed, and leave disk space for model/.
         """
-        other_steps = [] if other_step is None else [other_step]
+        other_steps = kept_steps(vars(self._state) | {"best_step": other_step, "sound_step": None})
         try:
             self._kept.keep(source, step, other_steps, reserved_bytes=source.num_bytes if is_optional else 0)
         except RunFailed as error:

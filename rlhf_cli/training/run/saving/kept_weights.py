@@ -31,7 +31,7 @@ def best_dir(run_dir: Path, step: int) -> Path:
 
 def kept_steps(state: Mapping[str, Any]) -> set[int]:
     """Return the steps whose weights a loop's state refers to."""
-    return {state[name] for name in ("best_step", "sound_step") if state.get(name) is not None}
+    return {state[name] for name in ("best_step", "sound_step", "earlier_best_step") if state.get(name) is not None}
 
 
 class KeptWeights:

@@ -37,7 +37,7 @@ def main(job: dict[str, Any]) -> None:
         probe.metrics.append(
             {
                 "loss": loss,
-                "raft/length": mean(lengths),
+                "text/length": mean(lengths),
                 "perf/generate_s": generated - started,
                 "perf/score_s": scored - generated,
                 "perf/train_s": time.time() - scored,

@@ -1,0 +1,54 @@
+"""Keep a resumed run from comparing scores that two versions of a reward source have given."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rlhf_cli.common.notices import CORRECTED_REWARD, notify
+from rlhf_cli.distributed.ranks import from_main
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.source_types import GRADING, regraded_types
+from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.rl.evaluation.delivery import EARLIER_BEST
+from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.session import Run
+
+
+def forget_regraded_scores(state: RlState, checkpoint: Path | None, config: RlConfig, run: Run[RlConfig]) -> None:
+    """Treat a reward that is now computed differently like an edited one, and evaluate again. All ranks call it."""
+    is_evaluated = bool(state.evaluations) or state.best_step is None
+    if is_evaluated and (state.halted or state.evaluated >= config.iterations.num_iterations):
+        return  # nothing more is scored; the state keeps its versions, in case the run is extended
+    # Without a checkpoint, RAFT may have stored the scores of its first iteration.
+    stored = state.grading if checkpoint else from_main(lambda: read_manifest(run.run_dir).get("grading", GRADING))
+    types = regraded_types(stored, [source.type for source in config.reward.sources])
+    state.grading = dict(GRADING)
+    run.update_manifest(grading=state.grading)
+    if not types:
+        return
+    step = state.num_scored_steps
+    message = f"from iteration {step + 1} on, sources of type {' and '.join(types)} score differently"
+    message += ". Earlier scores are not comparable, so the reward statistics and the best evaluation are reset"
+    if state.best_step:
+        state.earlier_best_step = state.best_step
+        message += f"; {EARLIER_BEST}/ will hold the best policy so far, from iteration {state.best_step}"
+    state.forget_scores()
+    _request_evaluation(state, run.run_dir)
+    run.edited_options.append("reward.sources")
+    notify("scoring_changed", message, step=step, subject=CORRECTED_REWARD)
+
+
+def _request_evaluation(state: RlState, run_dir: Path) -> None:
+    """Have the current policy evaluated, so that the run can fall back on it."""
+    state.needs_evaluation = True
+    if state.is_training:
+        state.evaluated = state.iteration  # these weights belong to no iteration, so the update is finished first
+        return
+    state.evaluated = min(state.evaluated, state.iteration - 1)
+    if state.iteration == 0:
+        state.first_eval = {}
+    elif state.line is None:  # the loop replaces the logged line, so that each iteration has one
+        lines = from_main(lambda: [line for line in read_metrics(run_dir) if line["step"] == state.iteration])
+        kept = {name: value for line in lines for name, value in line.items() if not name.startswith("eval_")}
+        state.line = kept or None

@@ -1,0 +1,199 @@
+"""An upgrade alone never replaces, outdates or rejects a run, and only a resume writes today's form."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+
+from rlhf_cli import __version__, cli
+from rlhf_cli.common.files import write_json
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.launch.job import plan_for
+from rlhf_cli.options.automatic import rewards
+from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, REMOVED_VALUES
+from rlhf_cli.options.schema.source_types import GRADING, regraded_types
+from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.reward.shaping import Tier
+from rlhf_cli.runs.directory import acquire, freeze
+from rlhf_cli.runs.manifest import begin
+from rlhf_cli.runs.plan import Step
+from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.run_files import read_choices
+from rlhf_cli.store.upgrade import MANIFEST_VERSION, RENAMED_METRICS, upgrade_loop_state
+from tests.releases import RELEASES, read_json, rewind, unpack
+from tests.support.stored_runs import take_directory
+
+INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "run_dir=run"]
+LEARNED = "reward.sources=[{path: org/rm}]"
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def files_below(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def step_of(stage, *words):
+    composed = compose_stage(stage, list(words))
+    assert composed.problems + composed.unmet == []
+    return plan_for(composed).step
+
+
+def start(stage, *words):
+    composed = compose_stage(stage, [*INPUTS, *words])
+    take_directory(Path("run"), "new", composed.values, composed.origin).close()
+    Path("run/checkpoints/step_00000001").mkdir(parents=True)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_archived_run_stays_and_is_only_read(release, tmp_path, capsys):
+    unpack(release, tmp_path)
+    commands = read_json(release, "commands.json")
+    has_result = {name: StoredRun.open(Path("runs", name)).has_result for name in commands}
+    for name in commands:
+        if not has_result[name]:  # its weights are not in the archive
+            rewind(Path("runs", name))
+    before = files_below("runs")
+
+    for name, (stage, *words) in commands.items():
+        expected = Step.REUSE if has_result[name] and stage != "export" else Step.RESUME
+        assert [step_of(stage, *words), step_of(stage, *words, "resume=redo")] == [expected] * 2, name
+    assert cli.main(["status", "runs"]) == 0
+
+    shown = capsys.readouterr().out
+    assert [name for name in commands if name not in shown] == []
+    assert "outdated" not in shown
+    assert files_below("runs") == before
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("name", ["rm", "ppo"])
+def test_a_resume_writes_what_was_read_and_keeps_the_originals(release, name, tmp_path):
+    unpack(release, tmp_path)
+    run_dir = Path("runs", name)
+    rewind(run_dir)
+    stored = {path.name: path.read_bytes() for path in run_dir.iterdir() if path.is_file()}
+    run = StoredRun.open(run_dir)
+    read = (run.config, run.manifest | {"schema_version": MANIFEST_VERSION}, read_choices(run_dir))
+
+    for _ in range(2):
+        acquire(StoredRun.open(run_dir), run.config, is_new=False).close()
+
+    again = StoredRun.open(run_dir)
+    assert (again.config, again.manifest, read_choices(run_dir)) == read
+    assert yaml.safe_load((run_dir / "config.yaml").read_text()) == run.config
+    originals = {path.name: path.read_bytes() for path in run_dir.glob(".before_upgrade/*/*")}
+    assert originals.items() <= stored.items()
+    assert originals.keys() >= {"config.yaml", "manifest.json", "metrics.jsonl"}
+    stage, *words = read_json(release, "commands.json")[name]
+    assert step_of(stage, *words, "resume=redo") is Step.RESUME
+
+
+@pytest.mark.parametrize("stage", ["ppo", "grpo"])
+def test_a_changed_rule_is_no_conflict_but_a_changed_input_of_it_is(stage, monkeypatch):
+    start(stage, LEARNED)
+    monkeypatch.setattr(rewards, "_learned_types", lambda inputs: set())
+    assert step_of(stage, *INPUTS, LEARNED, "resume=redo") is Step.RESUME
+    assert step_of(stage, *INPUTS, LEARNED, "resume=redo", "reward.normalize=true") is Step.REDO
+
+
+@pytest.mark.parametrize(("resume", "otherwise"), [("auto", Step.REFUSE), ("redo", Step.REDO)])
+def test_a_changed_default_of_an_entry_is_no_conflict_but_an_omitted_option_is(resume, otherwise, monkeypatch):
+    start("ppo", "reward.sources=[{path: org/rm, max_length: 64}]")
+    monkeypatch.setattr(RewardSourceConfig, "type_defaults", staticmethod(lambda values: {"sees": "response"}))
+    words = [*INPUTS, f"resume={resume}"]
+    assert step_of("ppo", *words, "reward.sources=[{path: org/rm, max_length: 64}]") is Step.RESUME
+    assert step_of("ppo", *words, LEARNED) is otherwise
+
+
+def test_an_option_that_an_archived_run_had_set_in_an_entry_may_not_be_omitted(tmp_path):
+    unpack("0.10.0", tmp_path)
+    stage, *words = read_json("0.10.0", "commands.json")["grpo_judge"]
+    rewind(Path("runs/grpo_judge"))
+    assert step_of(stage, *(word.replace(",temperature:0", "") for word in words), "resume=redo") is Step.REDO
+
+
+@pytest.mark.parametrize("name", ["sft", "rm", "ppo", "raft"])
+def test_a_copy_of_the_last_releases_config_needs_no_edit(name, tmp_path):
+    unpack(RELEASES[-1], tmp_path)
+    shutil.copy(f"runs/{name}/config.yaml", "copy.yaml")
+    assert step_of(name, "conf=copy.yaml", "run_dir=again") is Step.START
+
+
+@pytest.mark.parametrize(("key", "value"), [*((key, "1") for key in REMOVED_OPTIONS), *REMOVED_VALUES])
+def test_a_removed_option_or_value_gets_one_error_with_its_step(key, value):
+    stage = next((stage for stage in ("rm", "raft") if key.startswith(f"{stage}.")), "ppo")
+    step = REMOVED_OPTIONS[key].step if key in REMOVED_OPTIONS else REMOVED_VALUES[key, value]
+    Path("own.yaml").write_text(f"{key}: {value}")
+    for word in (f"{key}={value}", "conf=own.yaml"):
+        (problem,) = compose_stage(stage, [*INPUTS, word]).problems
+        assert (problem.key, step in problem.message) == (key, True)
+
+
+@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]])
+def test_stored_metrics_get_todays_names(release, tmp_path):
+    unpack(release, tmp_path)
+    for name, renamed in (("ppo", ["episode", "lr"]), ("raft", ["raft/length"]), ("sft", ["tokens"])):
+        stored = [json.loads(line) for line in Path("runs", name, "metrics.jsonl").read_text().splitlines()]
+        lines = read_metrics(Path("runs", name))
+        assert not RENAMED_METRICS.keys() & {key for line in lines for key in line}
+        for old in renamed:
+            expected = [line[old] for line in stored if old in line]
+            assert [
+                line[RENAMED_METRICS[old]] for line, was in zip(lines, stored, strict=True) if old in was
+            ] == expected
+            assert expected
+
+
+@pytest.mark.parametrize(
+    ("release", "regraded"), [("0.7.0", ["function", "model"]), ("0.8.0", ["model"]), ("0.9.0", []), ("0.10.0", [])]
+)
+def test_a_manifest_and_its_checkpoint_agree_on_the_versions_of_the_scores(release, regraded, tmp_path):
+    unpack(release, tmp_path)
+    (path,) = Path("runs/ppo").glob("checkpoints/step_*/loop_state.json")
+    grading = upgrade_loop_state(json.loads(path.read_text())["loop"])["grading"]
+    assert grading == read_manifest(Path("runs/ppo"))["grading"]
+    assert grading.keys() == GRADING.keys()
+    assert regraded_types(grading, ["model", "function", "math"]) == sorted([*regraded, "math"])
+
+
+def test_the_first_loop_state_gets_the_tiers_of_its_crashes():
+    evaluation = {"iteration": 0, "values": {"reward": [1.0, 0.0], "kl": [0.0, 0.0]}, "crashed": [1]}
+    (upgraded,) = upgrade_loop_state({"iteration": 1, "evaluations": [evaluation]})["evaluations"]
+    assert upgraded["tiers"] == {"reward": [Tier.ORDINARY, Tier.CRASHED]}
+
+
+@pytest.mark.parametrize(
+    ("version", "phrase", "is_kept"), [(5, "我 们 可 以", False), (5, "a b", True), (6, "我们", True)]
+)
+def test_phrases_that_were_counted_by_characters_are_measured_again(version, phrase, is_kept):
+    state = upgrade_loop_state({"version": version, "iteration": 1, "eval_baseline": {"phrases": {phrase: 1.0}}})
+    assert bool(state["eval_baseline"]) is is_kept
+
+
+@pytest.mark.parametrize(("has_checkpoint", "release"), [(True, "0.3.0"), (False, __version__)])
+def test_a_run_keeps_the_release_that_started_it_unless_it_starts_over(has_checkpoint, release, tmp_path):
+    write_json(tmp_path / "manifest.json", {"schema_version": 2, "versions": {"rlhf-cli": "0.1.0"}})
+    write_json(tmp_path / "choices.json", {})
+    if has_checkpoint:
+        (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
+    assert [begin(tmp_path, {"stage": "rm", "train": {}}, 1)["started_by"] for _ in range(2)] == [release] * 2
+
+
+def test_an_option_may_be_missing_only_from_the_config_of_an_older_run(tmp_path):
+    values = compose_stage("sft", ["conf=quickstart"]).values
+    begin(tmp_path, values, 1)
+    del values["lora"]["factored_experts"]
+    freeze(tmp_path, values)
+    with pytest.raises(ConfigError, match=r"lora\.factored_experts"):
+        StoredRun.open(tmp_path).located_config()
+    update_manifest(tmp_path, dated_options=[])
+    assert StoredRun.open(tmp_path).config["lora"]["factored_experts"] is False
