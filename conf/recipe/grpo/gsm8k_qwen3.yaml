@@ -6,6 +6,7 @@ defaults:
   - lora: r16
 data:
   columns: {prompt: question, reference: answer}
+  system_prompt: 'Put your final answer in \boxed{}.'
   max_prompt_length: 384
   validation_split_percentage: 2
 generation:

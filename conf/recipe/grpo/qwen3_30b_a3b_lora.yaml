@@ -8,6 +8,7 @@ defaults:
   - launch: gpus8
 data:
   columns: {prompt: question, reference: answer}
+  system_prompt: 'Put your final answer in \boxed{}.'
   max_prompt_length: 1024
   validation_split_percentage: 2
 generation:

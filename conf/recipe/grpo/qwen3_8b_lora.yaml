@@ -10,6 +10,7 @@ model:
   gradient_checkpointing: true
 data:
   columns: {prompt: question, reference: answer}
+  system_prompt: 'Put your final answer in \boxed{}.'
   max_prompt_length: 1024
   validation_split_percentage: 2
 generation:
