@@ -117,7 +117,17 @@ def _measure_rows(evaluation: Mapping[str, Any]) -> list[list[Cell]]:
         num_reward_rows = len(rows)
     if any(fractions := [truncated(metrics.get("ended")) for metrics in by_policy]):
         rows.insert(num_reward_rows, ["truncated", *fractions])
-    return rows
+    return [*rows[:num_reward_rows], *_no_answer_rows(evaluation), *rows[num_reward_rows:]]
+
+
+def _no_answer_rows(evaluation: Mapping[str, Any]) -> list[list[Cell]]:
+    """Return a row for each source that counts the responses which state no answer."""
+    by_policy = [evaluation.get("reward_stats", {}).get(policy, {}) for policy in evaluation["policies"]]
+    keys = dict.fromkeys(key for stats in by_policy for key in stats if key.endswith("/no_answer"))
+    return [
+        [f"no_answer by {key.split('/')[1]}", *(f"{stats[key]:.0f}" if key in stats else None for stats in by_policy)]
+        for key in keys
+    ]
 
 
 def _judge_rows(evaluation: Mapping[str, Any]) -> list[list[Cell]]:

@@ -65,3 +65,11 @@ def test_prompts_of_another_task_are_not_missing(source, task, num_unscored):
     assert found["unscored"]["b"] == {"reward": num_unscored}
     assert ("reward" in found["win_rates"]["b"]) == (num_unscored == 0)
     assert any(row[0] == "unscored by reward" for row in comparison(found, "").rows) == (num_unscored > 0)
+
+
+def test_responses_without_an_answer_are_shown_below_the_accuracy():
+    policies = {"base": {"reward": 0.2, "length": 9}, "trained": {"reward": 0.6, "length": 7}}
+    stats = {name: {"reward_stats/math/no_answer": count} for name, count in (("base", 41.0), ("trained", 0.0))}
+    rows = comparison({"policies": policies, "win_rates": {}, "reward_stats": stats}, "").rows
+    assert [row[0] for row in rows] == ["reward", "no_answer by math", "tokens"]
+    assert rows[1][1:] == ["41", "0"]
