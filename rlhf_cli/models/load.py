@@ -177,14 +177,14 @@ def meta_model(config: PretrainedConfig, **options: Any) -> PreTrainedModel:
         raise UnknownStructure(str(error)) from error
 
 
-def class_as_trained(config: PretrainedConfig, trained: Collection[str]) -> PretrainedConfig:
-    """The config of a wrapper's text-only class if a checkpoint has that class's parameter names; else `config`."""
+def has_text_only_names(config: PretrainedConfig, names: Collection[str]) -> bool:
+    """Whether these parameters are those of a wrapper's text-only class. Do not call it within `sharded_loading`."""
     text = without_towers(config)
-    if not trained or text is config:
-        return config
+    if not names or text is config:
+        return False
     own = dict(meta_model(text).named_modules()).keys() - dict(meta_model(config).named_modules()).keys()
-    prefixes = tuple(f"{name}." for name in own)
-    return text if any(name.startswith(prefixes) for name in trained) else config
+    prefixes = tuple(f"{module}." for module in own)
+    return any(name.startswith(prefixes) for name in names)
 
 
 # --- weights
@@ -222,15 +222,17 @@ def load_policy(
     dtype: torch.dtype,
     device: torch.device | None = None,
     num_tokens: int | None = None,
-    trained: Collection[str] = (),
+    is_text_only: bool = False,
 ) -> PreTrainedModel:
     """A causal LM with the weights of `path`, loaded in `dtype` (a later cast would round the rotary frequencies too).
 
     device: None = CPU; ignored when the model is loaded sharded. num_tokens: len(tokenizer), see grow_embeddings.
-    trained: see class_as_trained.
+    is_text_only: see without_towers.
     Raises ModelError: no such path, no causal LM, weights that are pickled, incomplete, or of other shapes.
     """
-    config = class_as_trained(load_config(path, model.revision, model.trust_remote_code), trained)
+    config = load_config(path, model.revision, model.trust_remote_code)
+    if is_text_only:
+        config = without_towers(config)
     policy, report = load_weights(config, model, path, dtype, device)
     check_complete(report["missing_keys"], path)
     if num_tokens is not None:

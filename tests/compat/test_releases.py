@@ -283,7 +283,8 @@ def test_supervised_runs_resume_with_their_weights_and_their_optimizer(rlhf, rel
     assert "resumed from step_00000002" in output
     is_parsed_differently = (release, name) == ("0.1.0", "dolly")
     assert bool(read_manifest(run_dir)["data_changes"]) == is_parsed_differently
-    assert (losses(run_dir) == as_stored(expected)) != is_parsed_differently
+    has_other_dropout_masks = name == "rm" and release in UNNUMBERED  # they padded their shared prompts
+    assert (losses(run_dir) == as_stored(expected)) != (is_parsed_differently or has_other_dropout_masks)
     if release not in UNNUMBERED:
         assert_same_metrics(read_metrics(run_dir), stored_metrics)
     assert names_in(run_dir) >= names

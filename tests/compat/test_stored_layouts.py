@@ -61,6 +61,20 @@ def test_a_supervised_run_ends_with_the_weights_of_the_uninterrupted_run(name):
     torch.testing.assert_close({key: found[key] for key in expected}, expected, rtol=0, atol=2e-4)
 
 
+@pytest.mark.distributed
+@pytest.mark.parametrize("name", ["text_only", "fused_experts"])
+def test_a_run_resumes_under_zero_3(name):
+    run_dir = Path("runs", name)
+    expected = losses(run_dir)
+    rewind(run_dir)
+    config = run_dir / "config.yaml"
+    config.write_text(config.read_text().replace("  stage: 2", "  stage: 3"))
+
+    assert cli.main([*COMMANDS[name], "train.micro_batch_size=2", "launch.num_processes=2"]) == 0
+
+    assert losses(run_dir) == pytest.approx(expected, rel=1e-4, abs=1e-4)
+
+
 def test_ppo_resumes_with_its_policy_and_its_critic():
     run_dir = Path("runs/text_only_ppo")
     expected = read_metrics(run_dir)[-1]

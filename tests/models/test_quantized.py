@@ -166,8 +166,8 @@ def test_every_load_asks_transformers_to_dequantize(method, tmp_path, monkeypatc
     assert from_pretrained.call_args.kwargs["config"].quantization_config["dequantize"]
 
 
-@pytest.mark.parametrize("trained", [[], ["model.norm.weight"]], ids=["wrapper", "text_only"])
-def test_stacked_experts_with_unread_scales_are_rejected(trained, tmp_path):
+@pytest.mark.parametrize("is_text_only", [False, True])
+def test_stacked_experts_with_unread_scales_are_rejected(is_text_only, tmp_path):
     def quantize_experts(stored):
         (name, *_) = (name for name in stored if name.endswith("experts.down_proj"))
         return stored | {name: stored[name].to(torch.float8_e4m3fn), f"{name}_scale": torch.full((1,), 2.0)}
@@ -175,4 +175,4 @@ def test_stacked_experts_with_unread_scales_are_rejected(trained, tmp_path):
     folder = checkpoint(tmp_path, "llama4", block=None)
     edit_tensors(folder, quantize_experts)
     with pytest.raises(ModelError, match="down_proj_scale"):
-        load_policy(ModelConfig(), folder, torch.float32, trained=trained)
+        load_policy(ModelConfig(), folder, torch.float32, is_text_only=is_text_only)

@@ -23,7 +23,7 @@ REMOVED = object()
 
 
 def is_whole_base(config: PretrainedConfig, base: Path) -> bool:
-    """False if only the language model of a wrapper was loaded; see `class_as_trained`."""
+    """False if only the language model of a wrapper was loaded; see `has_text_only_names`."""
     return hasattr(config, TEXT) or not read_settings(base / CONFIG).get(TEXT)
 
 

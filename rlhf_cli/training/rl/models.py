@@ -115,7 +115,7 @@ class Models:
         self.engine_name = cast(EngineName, config.generation.engine)  # the memory plan has replaced `auto`
         self.writers: dict[str, ModelWriter] = {}
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
-        self._start = find_start(config.model.path, config.model.revision).resuming(checkpoint, POLICY)
+        self._start = find_start(config.model.path, config.model.revision)
         policy_path, reference = find_paths(config, bundle)
         self.ends = find_end_tokens(config, bundle, run.say)
         critic = find_critic(config, bundle, policy_path)
@@ -279,7 +279,7 @@ class Models:
         if continued is not None:
             delivered = find_start(continued, None)
             start = start._replace(adapter=delivered.adapter) if config.lora.enabled else delivered
-            start = start._replace(trained=self._start.trained)
+        start = start.resuming(self._checkpoint, POLICY)
         model = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens)
         if config.lora.enabled:
             self._base = shared_copy(model)

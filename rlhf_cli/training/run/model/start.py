@@ -23,7 +23,7 @@ from rlhf_cli.models import lora
 from rlhf_cli.models.architecture import is_trained_vision, vocab_size
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads.reward_head import load_reward_model
-from rlhf_cli.models.load import class_as_trained, grow_embeddings, load_config, load_policy, meta_model, read_config
+from rlhf_cli.models.load import grow_embeddings, has_text_only_names, load_config, load_policy, meta_model, read_config
 from rlhf_cli.models.lora.merge import merge_adapter
 from rlhf_cli.models.lora.plan import describe_targets, resumed_plan
 from rlhf_cli.models.lora.rounding import KeptChange, warn_of_lost_change
@@ -63,8 +63,8 @@ def find_start(path: str | None, revision: str | None, *kinds: str) -> Start:
 
 
 def policy_config(start: Start, settings: LoadedModelConfig) -> PretrainedConfig:
-    """The config of the causal LM that `load_base` loads."""
-    return class_as_trained(load_config(start.path, start.revision, settings.trust_remote_code), start.trained)
+    """The config of the causal LM at `start`."""
+    return load_config(start.path, start.revision, settings.trust_remote_code)
 
 
 def loads_unsharded(start: Start, architecture: PretrainedConfig, settings: LoraConfig) -> bool:
@@ -101,11 +101,12 @@ def load_base(
     architecture = read_config(start.path, start.revision, settings.trust_remote_code)
     is_unsharded = loads_unsharded(start, architecture, config.lora)
     place = None if is_unsharded and config.deepspeed.zero_stage == 3 else device
+    is_text_only = not classifier and has_text_only_names(architecture, start.trained)
     with nullcontext() if is_unsharded else sharded_loading(config.deepspeed, dtype):
         if classifier:
             model = load_reward_model(settings, start.path, dtype, labels, config.train.seed, place, num_tokens)
         else:
-            model = load_policy(settings, start.path, dtype, place, num_tokens, start.trained)
+            model = load_policy(settings, start.path, dtype, place, num_tokens, is_text_only)
     return _merged(model, str(start.adapter), num_tokens) if merges else model
 
 
@@ -213,7 +214,7 @@ def load_reference(
         merge: False keeps the adapter separate, so that the model rounds exactly as a policy that continues it.
     """
     settings = replace(settings, revision=start.revision)
-    model = load_policy(settings, start.path, dtype, device, num_tokens, start.trained)
+    model = load_policy(settings, start.path, dtype, device, num_tokens)
     if start.adapter is None:
         return model
     if merge and settings.quantization == "none":
