@@ -21,7 +21,7 @@ run_dir=$2
 shift 2
 model=${JUDGE_MODEL:-HuggingFaceTB/SmolLM2-360M-Instruct}
 
-# The built-in question is twice as long, and the default model answers it with "A" in both orders for most pairs.
+# The default model is too small for the built-in question, and `transformers serve` does not enforce its JSON schema.
 rubric="more positive, more fluent and less repetitive"
 prompt="Review A: {prompt}{a}
 Review B: {prompt}{b}

@@ -230,7 +230,7 @@ def exported(run):
     return with_model(make_run(run.with_name(f"{run.name}_exported"), "export", [], model={"path": str(run)}))
 
 
-def compared(policies, columns=lambda score: {"score": score}, metrics=()):
+def compared(policies, columns=lambda score: {"score": score}, metrics=(), wins=()):
     """Evaluate greedily, so without a KL. policies: the amount that each adds to the score of each prompt."""
     options = {"evaluate": {"policies": list(map(str, policies))}}
     options["reward"] = {"sources": [{"type": "function", "path": "gold/reward.py", "function": "reward"}]}
@@ -246,7 +246,7 @@ def compared(policies, columns=lambda score: {"score": score}, metrics=()):
         "samples_per_prompt": 1,
         "policies": {str(policy): dict.fromkeys(metrics, 0.0) for policy in policies},
         "origins": {name: {"run_dir": str(run_dir), "step": step} for name, (run_dir, step) in origins.items()},
-        "win_rates": {},
+        "win_rates": {str(policy): dict(wins) for policy in list(policies)[1:] if wins},
     }
     write_json(place / "evaluation.json", evaluation)
     return place
@@ -327,10 +327,15 @@ def test_a_loss_in_the_total_counts_if_no_source_fell(tmp_path, monkeypatch):
     assert "There is a clear loss in the total reward of compared." in words(first_screen(tmp_path, monkeypatch))
 
 
-@pytest.mark.parametrize(("is_first", "verdict", "has_lost"), [(False, 0, True), (False, 1, False), (True, 1, True)])
-def test_the_judge_of_an_evaluation_counts(is_first, verdict, has_lost, tmp_path, monkeypatch):
-    policies = ["start", with_model(trained(tmp_path / "a", SMALL))]
-    compared(dict.fromkeys(policies[::-1] if is_first else policies, ZERO), lambda _: {"score": 0, "judge": verdict})
+@pytest.mark.parametrize(
+    ("is_first", "verdict", "is_withheld", "has_lost"),
+    [(False, 0, False, True), (False, 1, False, False), (True, 1, False, True), (False, 0, True, False)],
+)
+def test_the_judge_of_an_evaluation_counts(is_first, verdict, is_withheld, has_lost, tmp_path, monkeypatch):
+    names = ["start", with_model(trained(tmp_path / "a", SMALL))]
+    policies = dict.fromkeys(names[::-1] if is_first else names, ZERO)
+    wins = {} if is_withheld else {"judge": {"rate": verdict, "low": 0, "high": 1}}
+    compared(policies, lambda _: {"score": 0, "judge": verdict}, wins=wins)
     assert ("clear loss in the win rate by the judge" in words(first_screen(tmp_path, monkeypatch))) == has_lost
 
 
