@@ -51,7 +51,7 @@ def aqua(data: Path) -> Iterator[Case]:
 def college_math(data: Path) -> Iterator[Case]:
     """For each reference that lists different values: a box with all of them, and a box with only the last."""
     for row in rows(data / "college_math/test.jsonl"):
-        plain = row["answer"].replace("$", "").strip(" .")
+        plain = row["answer"].replace("$", "").strip().rstrip(" .")
         values = re.split(", | and | or ", plain)
         is_list = len(set(values)) > 1 and not any(NOT_A_VALUE.search(each) for each in values)
         if is_list and all(len(re.findall(r"[(\[{]", each)) == len(re.findall(r"[)\]}]", each)) for each in values):

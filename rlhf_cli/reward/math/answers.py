@@ -10,10 +10,10 @@ from rlhf_cli.reward.math.notation import normalize, normalize_expression
 from rlhf_cli.reward.math.numbers import as_number
 from rlhf_cli.reward.math.values import DELIMITERS, FORMULA, LETTER, NEGATION, Answer, read_letters, read_values, split
 
-# Special tokens, GSM8K's calculator annotations, bold type, numbers and bullets of steps, layout and empty boxes
+# Special tokens, GSM8K's calculator annotations, bold type, the numbers of steps, layout and empty boxes
 NOISE = re.compile(
     r"<\|\w+\|>|</s>|<<[^<>\n]*>>|(?<![\w)])\*\*|\*\*(?![\w(])|(?:Step|步骤|ステップ) \d+|第 \d+ 步"
-    r"|^[#* ]{0,9}(?:\d\d?[.)]\** (?= *[^\s\d])|[-*] (?!\\|[\d.]+$))"
+    r"|^[#* ]{0,9}\d\d?[.)]\** (?= *[^\s\d])"
     r"|\\(?:begin|end)\{(?:align|eq|item)\w*\*?\}|\\boxed\{(?:[\s~]|\\[ ,;:!]|\\q?quad|(?:\\text)?\{\s*\})*\}",
     re.MULTILINE,
 )
@@ -39,7 +39,7 @@ ARITHMETIC = re.compile(r"(?<![\d.])\d+(?:\.\d+)?(?: ?(?:[-+*/×÷^]|\\times|\\c
 def read_reference(text: str) -> Answer:
     """All of a reference, or the last mark of a worked solution."""
     text = _plain(text)
-    marked = _marked(text, read_values)
+    marked = _marked(text, read_values, is_reference=True)
     return read_values(text if marked is None else marked, is_whole=True)
 
 
@@ -89,14 +89,16 @@ def _after_equals(sentence: str) -> str:
     return opening + sentence[start:]
 
 
-def _marked(text: str, read: Callable[[str], Answer]) -> str | None:
+def _marked(text: str, read: Callable[[str], Answer], is_reference: bool = False) -> str | None:
     """The content of the last mark; "" if it is cut off or negated, and None if there is none.
 
     "Answer is", "Answer:" and `####` also occur in passing. So they count only if a value follows at once, or in the
     last sentence; and there they replace a box only as a label with a single value.
     """
-    enclosed, start = _last_enclosed(text, read)
-    text = text[start:].rstrip("# \n")
+    enclosed, start, end = _last_enclosed(text, read)
+    if not is_reference and NEGATION.search(text[max(0, start - 40) : start]):
+        enclosed = ""
+    text = text[end:].rstrip("# \n")
     marks = list(MARK.finditer(text))
     marks[1:] = [mark for earlier, mark in pairwise(marks) if not _is_one_list(text[earlier.end() : mark.start()])]
     end = len(text)
@@ -123,8 +125,8 @@ def _is_one_list(between: str) -> bool:
     return bool(re.search(r"\d", between)) and not SENTENCE_END.search(between)
 
 
-def _last_enclosed(text: str, read: Callable[[str], Answer]) -> tuple[str | None, int]:
-    """The content of the last list of boxes or answer tags, and its end."""
+def _last_enclosed(text: str, read: Callable[[str], Answer]) -> tuple[str | None, int, int]:
+    """The content of the last list of boxes or answer tags, with its start and end."""
     contents: list[str] = []
     start = 0
     end = 0
@@ -132,7 +134,7 @@ def _last_enclosed(text: str, read: Callable[[str], Answer]) -> tuple[str | None
     while box := ENCLOSURE.search(text, position):
         position = box.end() if box.lastindex else _after_brace(text, box.end())
         if not position:
-            return "", len(text)
+            return "", 0, len(text)
         content = box[box.lastindex] if box.lastindex else text[box.end() : position - 1]
         if box[2] and (inner := _marked(content, read)) is not None:
             content = inner
@@ -143,11 +145,11 @@ def _last_enclosed(text: str, read: Callable[[str], Answer]) -> tuple[str | None
             start = box.start()
         contents.append(re.sub(r"\\boxed(?=\{)", "", content).strip())
         end = position
-    if "<answer>" in text[end:] or NEGATION.search(text[max(0, start - 40) : start]):
-        return "", end
+    if "<answer>" in text[end:]:
+        return "", 0, end
     if contents and contents[-1].isdigit() and (other := OR_A_NUMBER.match(text[end : end + 40])):
         contents.append(other[1])
-    return ", ".join(dict.fromkeys(contents)) if contents else None, end
+    return ", ".join(dict.fromkeys(contents)) if contents else None, start, end
 
 
 def _after_brace(text: str, start: int) -> int:

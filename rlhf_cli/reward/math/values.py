@@ -141,6 +141,6 @@ def _value(stretch: str, words: str) -> Value:
 
 
 def _bare(statement: str) -> str:
-    text = MARKUP.sub("", TEXT_COMMAND.sub(r"\1", statement)).rstrip(".。")
+    text = MARKUP.sub("", with_commas(TEXT_COMMAND.sub(r"\1", statement))).rstrip(".。")
     text = re.sub(r"\A\((\w+)\)\Z|(?<=[_^])\{(\w)\}|です\Z", r"\1\2", text)
     return text.lower() if text.isalpha() else text
