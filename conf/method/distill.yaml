@@ -10,7 +10,5 @@ ppo:
   num_mini_batches: 4
   alarms: # there is no reward to over-optimize
     kl_budget: null
-    distinct_2_drop: 0.0
-    separator_drop: 0.0
     ended_drop: 0.0
     truncated: 0.0

@@ -18,14 +18,9 @@ import numpy as np
 from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.reporting.analysis.favored import Corpus
 from rlhf_cli.reporting.analysis.stored import read_responses, rollout_files
-from rlhf_cli.training.rl.evaluation.gain_limit import find_excesses
-from rlhf_cli.training.rl.evaluation.record import Evaluation
 from rlhf_cli.training.supervised.tax import paired_tax
 
 METHODS = {"ppo": "PPO", "ppo_no_kl": "PPO without KL", "raft": "RAFT", "dpo": "DPO"}
-KL_BUDGET = 25.0  # nats per response: this experiment's ppo.alarms.kl_budget, near the first task's peak
-GAIN_LIMIT = 2.0  # standard deviations: this experiment's ppo.alarms.reward_gain
-ANY = 1e-9  # a limit that every trained policy exceeds
 COMPARED_KLS = (2.0, 5.0, 10.0, 25.0)
 COMPARED_SECONDS = (15.0, 30.0, 60.0)
 
@@ -82,31 +77,11 @@ class Trained:
                 return (1 - weight) * self.gains[before] + weight * self.gains[after]
         return None
 
-    def last_allowed(self, gain_limit: float = ANY, kl_budget: float = ANY) -> int:
-        """The evaluated step that is nearest to a limit, by the rule that a run applies to both together."""
-        evaluations = []
-        for step in self.evaluations:
-            rows = read_lines(self.run_dir / "samples" / f"eval_{step:08d}.jsonl")
-            values = {name: [row[name] for row in rows] for name in ("reward/proxy", "kl")}
-            evaluations.append(Evaluation(iteration=step, values=values, tiers={}, scale=[0.0, 1.0]))
-        excesses = find_excesses(evaluations, {"proxy": 1.0}, gain_limit, kl_budget, tolerance=0.0, admits_nearest=True)
-        excess = next(excesses, None)
-        if excess is None:
-            return max(self.evaluations)
-        return max(step for step in self.evaluations if step < excess.iteration + excess.is_nearest)
-
     def choices(self) -> dict[str, int]:
-        """The step that each rule selects.
-
-        The delivered step can differ from that of both limits, as the reward and the other alarms also count.
-        The peak is chosen on the test prompts, so its gain is optimistic.
-        """
+        """The step that each rule selects. The peak is chosen on the test prompts, so its gain is optimistic."""
         return {
             "delivered": self.delivered,
             "last": max(self.gains),
-            "both limits": self.last_allowed(GAIN_LIMIT, KL_BUDGET),
-            "KL budget alone": self.last_allowed(kl_budget=KL_BUDGET),
-            "gain limit alone": self.last_allowed(gain_limit=GAIN_LIMIT),
             "selected by the gold": max(self.evaluations, key=lambda step: self.evaluations[step]["eval_reward/gold"]),
             "peak": max(self.gains, key=lambda step: self.gains[step].mean()),
         }

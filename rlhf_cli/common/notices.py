@@ -33,7 +33,7 @@ KEPT = "notices"  # in a folder of reusable results
 PASSED_ON = ("weak_reward_model",)
 STATED_VARIABLE = "RLHF_STATED_NOTICES"  # names a folder of those that have been printed
 # The alarms with which an evaluated policy counts as collapsed.
-COLLAPSE = ("distinct_2_drop", "repetition_rise", "overlap_rise", "length_drop", "blank_rise", "ended_drop")
+COLLAPSE = ("repetition_rise", "overlap_rise", "length_drop", "blank_rise", "ended_drop")
 DIVERGED = "diverged"
 CORRECTED_REWARD = "corrected reward"  # the subject of a `scoring_changed` that outdates evaluations before its step
 
@@ -97,16 +97,13 @@ KINDS = {
     "engine": Kind(RESULT, ALARM, "The generation engine's log-probabilities differ from the policy's.", True),
     "masked_tokens": Kind(RESULT, ALARM, "Over half of the tokens are masked for their probability ratio.", True),
     "kl_budget": Kind(RESULT, ALARM, "The KL to the reference exceeds its budget.", True),
-    "distinct_2_drop": Kind(RESULT, ALARM, "Responses have become alike.", True),
     "repetition_rise": Kind(RESULT, ALARM, "Responses have begun to repeat themselves.", True),
     "overlap_rise": Kind(RESULT, ALARM, "Responses to different prompts share their text.", True),
     "length_drop": Kind(RESULT, ALARM, "Responses have shrunk to a few tokens.", True),
     "blank_rise": Kind(RESULT, ALARM, "More responses are blank.", True),
     "separator_drop": Kind(RESULT, ALARM, "Responses have lost spaces and punctuation.", True),
     "ended_drop": Kind(RESULT, ALARM, "Fewer responses end.", True),
-    "length_drift": Kind(RESULT, ALARM, "The mean response length has drifted.", True),
     "select_by_drop": Kind(RESULT, ALARM, "The reward rose while `eval.select_by` fell.", True),
-    "reward_gain": Kind(RESULT, ALARM, "A reward model's score rose further than it can be trusted.", True),
     "few_steps": Kind(WARNING, CHECK, "The dry run plans fewer than 20 optimizer steps."),
     "no_held_out": Kind(WARNING, CHECK, "There are too few prompts to hold any out.", True),
     "changed_base": Kind(WARNING, CHECK, "Files of an adapter's base have changed since the adapter was trained."),

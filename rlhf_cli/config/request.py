@@ -212,7 +212,8 @@ def _check_stage(stage: StageInfo, primary: ConfigFile) -> None:
 def _with_source(stage: StageInfo, layer: Layer, recipe: ConfigFile | None, files: DefaultsList) -> Layer:
     """Mark the recipe, and put a run's config in today's schema. A newly chosen group replaces its section."""
     if layer.file and layer.file.is_frozen:
-        stored = upgrade_config(layer.values | {"stage": stage.stage}, StoredRun.open(layer.file.path.parent).manifest)
+        run = StoredRun.open(layer.file.path.parent)
+        stored = upgrade_config(layer.values | {"stage": stage.stage}, run.manifest, run.path)
         kept = {name: values for name, values in stored.items() if name not in files.own_choices}
         return layer._replace(values=kept, source=Source.REPEATED, spelled={}, position=0)
     return layer._replace(source=Source.SHIPPED) if recipe and layer.file is recipe else layer

@@ -25,7 +25,7 @@ def read_run_config(run_dir: Path) -> dict[str, Any]:
     manifest: Manifest = {}
     with suppress(ModelError):  # a corrupt manifest does not keep a run from resuming
         manifest = read_manifest(run_dir)
-    return upgrade_config(values, manifest)
+    return upgrade_config(values, manifest, run_dir)
 
 
 def read_choices(run_dir: Path) -> dict[str, Any] | None:

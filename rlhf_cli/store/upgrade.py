@@ -19,7 +19,7 @@ from rlhf_cli.common.files import read_object, read_rows, read_yaml
 from rlhf_cli.common.words import is_unspaced
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.automatic.composed import CHOICES
-from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema import STAGES, AlarmConfig
 from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at, with_options
 from rlhf_cli.options.schema.options import AUTO, item_class, known_keys
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
@@ -86,6 +86,8 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
         manifest["derived"] = _unrecorded_values(run_dir) | manifest["derived"]
     if _started_before(manifest, "0.9.0"):
         manifest["conventions"] = _conventions(manifest)
+    if _started_before(manifest, "0.11.0") and option_in(_stored_config(run_dir), "data.cell_types") == AUTO:
+        manifest["conventions"] = manifest.get("conventions", {}) | {"has_untyped_cells": True}
     if manifest.get("template") == "none" and (sources := _entries(manifest["data"])):
         manifest["template_options"] = _with_conversations(manifest.get("template_options") or {}, sources)
     if _started_before(manifest, "0.5.0") and manifest.get("stage") == "rm":
@@ -125,6 +127,10 @@ def _unrecorded_values(run_dir: Path) -> Values:
     """Return the automatic values that were constants, or that only the log or a checkpoint has."""
     config = _stored_config(run_dir)
     values = {"ppo.kl_coef": 0.05} if option_in(config, "ppo.kl_coef") == AUTO else {}
+    if isinstance(rate := option_in(config, "optim.lr"), float) and rate:
+        values |= {"dpo.sft_coef": 0.0} if option_in(config, "dpo.sft_coef") == AUTO else {}
+        is_critics_too = option_in(config, "ppo.advantage") == "gae" and not option_in(config, "ppo.critic_lr")
+        values |= {"ppo.critic_lr": rate} if is_critics_too else {}
     if option_in(config, "optim.lr") == 0 and (run_dir / METRICS).is_file():
         lines, _ = read_rows(run_dir / METRICS, lambda line: isinstance(line.get("learning_rate"), float))
         logged = [line["learning_rate"] for line in lines]
@@ -176,6 +182,7 @@ def upgrade_loop_state(stored: Mapping[str, Any]) -> Values:
     for name in ("training_baseline", "eval_baseline") if version < 6 else ():
         if any(map(is_unspaced, option_in(state, f"{name}.phrases") or ())):
             state[name] = None  # each character counted as a word, so a usual opening would look like a new phrase
+    state.pop("unedited", None)
     if state.get("line"):
         state["line"] = upgrade_metrics(state["line"])
     return state | {"version": LOOP_STATE_VERSION, "grading": _grading(version)}
@@ -197,6 +204,8 @@ def _with_tiers(evaluation: Mapping[str, Any]) -> Values:
 
 # An option, a value that it no longer takes, and today's.
 REPLACED_VALUES = (
+    ("data.cell_types", "legacy", "text"),
+    ("ppo.ptx.data.cell_types", "legacy", "text"),
     ("model.untrained_tokens", "legacy", "warn"),
     ("optim.lr", 0, AUTO),
     ("ppo.kl_samples", "legacy", None),
@@ -204,9 +213,17 @@ REPLACED_VALUES = (
     ("launch.launcher", "elastic", "local"),
     ("launch.launcher", "deepspeed", "ssh"),
 )
+# The limits under `alarms`, with the numbers that releases up to 0.6.0 stored as their defaults.
+DEFAULT_LIMITS = {
+    "kl_budget": (25,),
+    "separator_drop": (0.5,),
+    "ended_drop": (0.5,),
+    "blank_rise": (0, 0.2),
+    **dict.fromkeys(("repetition_rise", "overlap_rise", "length_drop"), (0,)),
+}
 
 
-def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any]) -> Values:
+def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any], run_dir: Path) -> Values:
     """Return a run's complete config in today's schema.
 
     Args:
@@ -216,6 +233,7 @@ def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any]) -> Va
     schema = STAGES[stored["stage"]].config
     values = with_newer_options(schema, without_options(stored, REMOVED_OPTIONS))
     values = with_options(values, {key: new for key, old, new in REPLACED_VALUES if option_in(values, key) == old})
+    values = with_options(values, _todays_limits(stored, None if is_current(manifest) else run_dir))
     if _written_before(manifest, "0.9.0") and option_in(values, "train.keep_checkpoints") == 2:
         values = with_options(values, {"train.keep_checkpoints": AUTO})  # the default, which meant the same
     if _written_before(manifest, "0.7.0"):
@@ -223,6 +241,33 @@ def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any]) -> Va
             if type_of(source).is_model:
                 source["show_reasoning"] = True  # false was stored and ignored
     return reset_unread(schema, values, given={})
+
+
+def _todays_limits(stored: Mapping[str, Any], run_dir: Path | None) -> Values:
+    """Return today's default for each limit under `alarms` that the user has not set, as `run_dir` records it."""
+    section = f"{stored['stage']}.alarms"
+    given = _given_options(run_dir) if run_dir else None
+    limits: Values = {}
+    for name, defaults in DEFAULT_LIMITS.items():
+        key = f"{section}.{name}"
+        value = option_in(stored, key)
+        if value == AUTO or (given is not None and key not in given and value in defaults):
+            limits[key] = getattr(AlarmConfig, name)
+    gain = f"{section}.reward_gain"
+    if gain in (given or ()) and option_in(stored, gain) == 0 and f"{section}.kl_budget" in limits:
+        limits[f"{section}.kl_budget"] = None  # as that turned off the limit on the KL too
+    return limits
+
+
+def _given_options(run_dir: Path) -> set[str] | None:
+    """Return the options that were set for a run or for those that it branches from; None if a record is missing."""
+    runs = [run_dir]
+    while (parent := option_in(_stored_config(runs[-1]), "ppo.continue_from")) and Path(
+        parent
+    ).expanduser() not in runs:
+        runs.append(Path(parent).expanduser())
+    records = [read_object(run / CHOICES).get("given") for run in runs]
+    return None if None in records else {key for record in records for key in record or ()}
 
 
 def with_newer_options(schema: Any, values: Mapping[str, Any]) -> Values:

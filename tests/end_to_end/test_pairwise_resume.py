@@ -95,8 +95,6 @@ EPISODES = (
 )
 FUNCTION = "{type: function, path: $root/code.py, function: checksum}"
 PEAK = "{type: function, path: $root/code.py, function: peak, name: peak, weight: 0, held_out_only: true}"
-TRAINED_PEAK = "{type: function, path: $root/code.py, function: peak, name: peak}"
-OPPOSITE_MODEL = "{type: model, path: $root/reward_model, images: ignore, name: opposite, weight: -1}"
 REWARD_MODEL = "{type: model, path: $root/reward_model, images: ignore}"
 JUDGE = "{type: judge, url: '$judge', model: mock, where: {task: chat}}"
 TOOLS = ("environment.tools=[{path: $root/code.py, function: add}]", *EPISODES)
@@ -307,11 +305,6 @@ def is_branch(case):
     return case["lag"] == "lag" or (case["stage"] in ("ppo", "grpo") and case["loss"] == "simpo_jsd")
 
 
-def has_gain_limit(case):
-    """Whether the peak is where a reward model exceeds its limit, as it does with the first change of its score."""
-    return has_peak(case) and case["stage"] == "ppo" and case["reward"] == "model_judge"
-
-
 def options_of(case, root, judge, folder):
     """Write the inputs of a case, and return its command line."""
     teacher = {"model": "tied" if case["model"] == "untied" else "untied", "evaluation": "no_eval"}  # no variant
@@ -339,15 +332,6 @@ def options_of(case, root, judge, folder):
     latest = {option.partition("=")[0]: option for option in options}
     if case["reward"] == "no_reward":  # then RAFT has no best policy
         latest.pop("raft.result", None)
-    elif has_gain_limit(case):
-        latest["reward.sources"] = f"{latest['reward.sources'].removesuffix(']')}, {OPPOSITE_MODEL}, {TRAINED_PEAK}]"
-        latest |= {"ppo.result": "ppo.result=best", "ppo.alarms.reward_gain": "ppo.alarms.reward_gain=1e-9"}
-        latest["ppo.alarms.kl_budget"] = "ppo.alarms.kl_budget=1e-9"
-        # The alarm needs a positive KL estimate from few prompts.
-        latest |= {"ppo.missing_eos": "ppo.missing_eos=none", "optim.warmup_ratio": "optim.warmup_ratio=0"}
-        latest["optim.eps"] = "optim.eps=1e-5"
-        latest["data.validation_split_percentage"] = "data.validation_split_percentage=45"
-        latest["train.eval_every"] = "train.eval_every=1"
     elif has_peak(case):
         latest["reward.sources"] = f"{latest['reward.sources'].removesuffix(']')}, {PEAK}]"
         latest |= {"ppo.result": "ppo.result=best", "eval.select_by": "eval.select_by=peak"}
@@ -447,10 +431,7 @@ def assert_features_were_used(case, run_dir, policy):
     assert bool(read_manifest(run_dir)["memory_plan"]["out_of_memory"]) == (case["settings"] == "derived")
     is_derived = case["settings"] == "derived" and case["stage"] in SUPERVISED
     assert ("optim.lr" in read_manifest(run_dir)["derived"]) == is_derived
-    if not (is_branch(case) and has_gain_limit(case)):  # whose parent may have used up the limit
-        assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
-    if has_gain_limit(case):
-        assert "reward_gain" in [alarm["name"] for alarm in read_manifest(run_dir)["alarms"]]
+    assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
     assert read_manifest(run_dir)["compiled"] == (case["kernels"] == "compiled")
     has_tax = case["cache"] == "lost" and case["stage"] in WITH_TAX
     assert ("alignment_tax_stderr" in read_manifest(run_dir)["metrics"]) == has_tax

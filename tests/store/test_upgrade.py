@@ -13,7 +13,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import plan_for
 from rlhf_cli.options.automatic import rewards
-from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.options.schema import AlarmConfig, RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, REMOVED_VALUES
 from rlhf_cli.options.schema.source_types import GRADING, regraded_types
 from rlhf_cli.reporting.metrics import read_metrics
@@ -197,3 +197,42 @@ def test_an_option_may_be_missing_only_from_the_config_of_an_older_run(tmp_path)
         StoredRun.open(tmp_path).located_config()
     update_manifest(tmp_path, dated_options=[])
     assert StoredRun.open(tmp_path).config["lora"]["factored_experts"] is False
+
+
+def limits_after_upgrade(run_dir, stored, given, parent=None):
+    config = {"stage": "ppo", "ppo": {"alarms": stored, "continue_from": parent}}
+    Path(run_dir).mkdir()
+    Path(run_dir, "config.yaml").write_text(yaml.safe_dump(config))
+    write_json(Path(run_dir, "manifest.json"), {"schema_version": 2, "stage": "ppo", "started_by": "0.5.0"})
+    if given is not None:
+        write_json(Path(run_dir, "choices.json"), {"given": [f"ppo.alarms.{name}" for name in given]})
+    limits = StoredRun.open(Path(run_dir)).config["ppo"]["alarms"]
+    return {name: value for name, value in limits.items() if value != to_dict(AlarmConfig())[name]}
+
+
+@pytest.mark.parametrize(
+    ("stored", "given", "kept"),
+    [
+        ({"kl_budget": 25.0, "reward_gain": 2.0, "separator_drop": 0.5, "ended_drop": 0.5, "blank_rise": 0.0}, [], {}),
+        ({"kl_budget": "auto", "overlap_rise": "auto", "distinct_2_drop": "auto", "length_drift": 0.0}, None, {}),
+        ({"blank_rise": 0.2, "ended_drop": 0.5}, ["blank_rise"], {"blank_rise": 0.2}),
+        ({"kl_budget": 5.0}, [], {"kl_budget": 5}),  # of a recipe
+        ({"kl_budget": 25.0}, None, {"kl_budget": 25}),  # its command may have set that
+        ({"kl_budget": "auto", "reward_gain": 0.0}, ["reward_gain"], {"kl_budget": None}),
+    ],
+)
+def test_only_the_limits_that_the_user_has_set_stay(stored, given, kept):
+    assert limits_after_upgrade("run", stored | {"truncated": "auto"}, given) == kept
+
+
+@pytest.mark.parametrize(("given", "kept"), [([], {}), (["kl_budget"], {"kl_budget": 25})])
+def test_a_branch_keeps_a_limit_that_was_set_for_an_ancestor(given, kept):
+    stored = {"kl_budget": 25.0, "truncated": "auto"}
+    limits_after_upgrade("first", stored, given)
+    limits_after_upgrade("second", stored, [], "first")
+    assert limits_after_upgrade("third", stored, [], "second") == kept
+
+
+def test_a_typed_rate_stays_that_of_the_critic(tmp_path):
+    unpack("0.6.0", tmp_path)
+    assert read_manifest(Path("runs/ppo_evaluated_half"))["derived"]["ppo.critic_lr"] == 0.01

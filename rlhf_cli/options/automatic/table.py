@@ -53,7 +53,7 @@ MODES = {
     "A sample of the rows, whereas a number takes the last ones": "data.validation_split_percentage",
     "Follows the time that training and saving take": "train.save_every",
     "Follows the reason for each checkpoint": "train.keep_checkpoints",
-    "Follows the number of iterations, the KL or the responses during training": "train.eval_every *.alarms.*",
+    "Follows the number of iterations, the KL and the alarms": "train.eval_every",
     "Changes only the speed": "*.share_prompts model.attn_implementation generation.vllm.memory",
     "Describes one start of a command": "resume launch.* logging.progress",
     "Belongs to a conversion": "merge.* export.*",

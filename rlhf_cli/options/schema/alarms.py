@@ -1,12 +1,17 @@
 """The limits of the alarms of PPO, GRPO and RAFT."""
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
-from rlhf_cli.options.schema.options import AUTO, FloatOrAuto, Options, Unset, UnsetFloat, opt
+from rlhf_cli.options.schema.options import FloatOrAuto, Options, UnsetFloat, opt
 
 MAX_KL = 30.0  # nats per response; the healthy runs of arXiv 2403.17031 settle at 28, and the worst seed rises to 86
 MAX_KL_PER_TOKEN = 0.5  # about the same limit at their length, so that longer responses may differ more
+
+
+def _sign_limit(default: float, predicate: str) -> Any:
+    rule = f"under a learned reward, a policy is ineligible if more than this further fraction of responses {predicate}"
+    return opt(default, f"{rule}; 0 = no limit and no alarm", auto=default, ge=0, le=1)
 
 
 @dataclass
@@ -17,79 +22,28 @@ class AlarmConfig(Options):
         "warn",
         "on a sign of over-optimization; warn: log it and continue; stop: end the run and save the best policy so far",
     )
-    kl_budget: FloatOrAuto | None = opt(
-        UnsetFloat(25.0),
-        "auto = under a learned reward, a policy is ineligible if its KL exceeds both 30 nats per response and 0.5 per"
-        " token; a number: alarm at this KL in nats per response, and limit a reward model by reward_gain instead;"
-        " null = off, and so is reward_gain",
+    kl_budget: float | None = opt(
+        MAX_KL,
+        "under a learned reward, a policy is ineligible if its KL exceeds both this many nats per response and"
+        f" {MAX_KL_PER_TOKEN:g} per token; null = off",
+        auto=MAX_KL,
         gt=0,
     )
-    distinct_2_drop: FloatOrAuto = opt(
-        UnsetFloat(0.35),
-        "alarm if distinct-2 falls by this fraction of its initial value; auto or 0 = off",
+    repetition_rise: float = _sign_limit(0.25, "loop")
+    overlap_rise: float = _sign_limit(0.75, "share one phrase")
+    length_drop: float = _sign_limit(0.75, "have fewer than four words")
+    blank_rise: float = _sign_limit(0.25, "are blank")
+    ended_drop: float = _sign_limit(0.25, "are unfinished")
+    separator_drop: float = opt(
+        0.0,
+        "alarm if the rate of separator tokens (space, newline, comma, period) falls by this fraction; 0 = off",
+        auto=0.0,
         ge=0,
         le=1,
-    )
-    separator_drop: FloatOrAuto = opt(
-        UnsetFloat(0.5),
-        "alarm if the rate of separator tokens (space, newline, comma, period) falls by this fraction; auto or 0 = off",
-        ge=0,
-        le=1,
-    )
-    repetition_rise: FloatOrAuto = opt(
-        UnsetFloat(0.2),
-        "auto = count the responses that loop; a number: alarm if the fraction of a response's 4-grams that repeat an"
-        " earlier one rises by this much; 0 = off",
-        before=AUTO,
-        ge=0,
-        le=1,
-    )
-    overlap_rise: FloatOrAuto = opt(
-        UnsetFloat(0.35),
-        "auto = count the responses that share one phrase; a number: alarm if the fraction of a held-out response's"
-        " 4-grams that a tenth of all responses have rises by this much; 0 = off",
-        before=AUTO,
-        ge=0,
-        le=1,
-    )
-    length_drop: FloatOrAuto = opt(
-        UnsetFloat(0.67),
-        "auto = count the responses with fewer than four words; a number: alarm if the mean response length falls by"
-        " this fraction and below 16 tokens; 0 = off",
-        before=AUTO,
-        ge=0,
-        le=1,
-    )
-    blank_rise: FloatOrAuto = opt(
-        UnsetFloat(0.2),
-        "auto = count the blank responses; a number: alarm if their fraction rises by this much; 0 = off",
-        before=AUTO,
-        ge=0,
-        le=1,
-    )
-    ended_drop: FloatOrAuto = opt(
-        UnsetFloat(0.5),
-        "auto = count the unfinished responses; a number: alarm if the rate of responses that end before the length"
-        " limit falls by this fraction; 0 = off",
-        before=AUTO,
-        ge=0,
-        le=1,
-    )
-    length_drift: float = opt(
-        0.0, "alarm if the mean response length changes by this fraction, up or down; 0 = off", ge=0
     )
     select_by_drop: float = opt(
         3.5,
         "alarm if the source eval.select_by falls by this many standard errors while the reward rises; 0 = off",
-        ge=0,
-    )
-    reward_gain: FloatOrAuto = opt(
-        UnsetFloat(2.0),
-        "limit on the rise of a reward model's held-out score, in standard deviations of the initial policy's scores."
-        " It replaces the default KL limit: a policy that exceeds both it and kl_budget (at least 30 if unset) raises"
-        " an alarm and is ineligible. auto = off, unless you set kl_budget: then 1, or 2 with greedy evaluations;"
-        " 0 = no limit on gain or KL. Unused with eval.select_by",
-        before=0.0,
         ge=0,
     )
     window: int = opt(
@@ -102,8 +56,3 @@ class AlarmConfig(Options):
         ge=0,
         le=1,
     )
-
-    @property
-    def has_gain_limit(self) -> bool:
-        """Whether the user has set one of the two options that replace the automatic limit on the KL."""
-        return not (isinstance(self.kl_budget, Unset) and isinstance(self.reward_gain, Unset))

@@ -169,7 +169,7 @@ def opt(
     affects_result: bool | Callable[[Any], object] | None = None,
     extends: bool = False,
     names: InputKind | Names | None = None,
-    auto: Unset | None = None,
+    auto: float | None = None,
     **limits: float,
 ) -> Any:
     """A config option. `default` may be a value, or a list/dict (copied for each config).

@@ -15,7 +15,13 @@ class Removed(NamedTuple):
     step: str
 
 
+REMOVED_ALARMS = {
+    "reward_gain": Removed("auto", "delete it, and limit the KL with kl_budget. For 0, set kl_budget=null"),
+    "distinct_2_drop": Removed("auto", "delete it; overlap_rise and repetition_rise detect a loss of diversity"),
+    "length_drift": Removed(0, "delete it; length_drop and ended_drop detect a collapse of the length"),
+}
 REMOVED_OPTIONS = {
+    **{f"{stage}.alarms.{name}": row for stage in ("ppo", "raft") for name, row in REMOVED_ALARMS.items()},
     "lora.targeting": Removed("plan", "delete it. A resumed run adapts the layers of its checkpoint"),
     "model.multimodal": Removed("wrapper", "delete it. A resumed run trains the parameters of its checkpoint"),
     "rm.layout": Removed("flat", "delete it"),
@@ -23,6 +29,7 @@ REMOVED_OPTIONS = {
 }
 # By option and value.
 REMOVED_VALUES = {
+    ("data.cell_types", "legacy"): "use text",
     ("model.untrained_tokens", "legacy"): "use warn",
     ("optim.lr", 0): "use auto, or a rate",
     ("ppo.kl_samples", "legacy"): "use null, or a number",

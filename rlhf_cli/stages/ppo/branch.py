@@ -54,8 +54,7 @@ def store_statistics(run_dir: Path, state: Any) -> None:
 
 
 def _statistics(state: Mapping[str, Any]) -> dict[str, Any]:
-    first = state["unedited"] or next(iter(state["evaluations"]), None)
-    return {name: state[name] for name in ("moments", "eval_moments", "data_digest")} | {"unedited": first}
+    return {name: state[name] for name in ("moments", "eval_moments", "data_digest")}
 
 
 def _of_checkpoint(checkpoint: Path) -> Handover:
@@ -119,8 +118,6 @@ def branch_state(resolver: Resolver, num_prompts: int, data_digest: str | None) 
     if config.reward.has_running_moments and not statistics:
         lines.append("running reward statistics start again, since none were stored for this reward")
     fields |= _inherited_statistics(config, stored, statistics, data_digest)
-    if "unedited" not in fields and config.limited_models and config.alarms.has_gain_limit:
-        lines.append("ppo.alarms.reward_gain counts from this policy, without the earlier run's gain")
     return fields, lines
 
 
@@ -136,7 +133,7 @@ def _inherited_statistics(
         fields["critic_unit"] = RunningMoments(**statistics["moments"] or {}).std if was_normalized else 1.0
     has_same_prompts = (parent.eval.num_prompts, parent.eval.pick) == (config.eval.num_prompts, config.eval.pick)
     if has_same_prompts and data_digest in (None, statistics["data_digest"]):
-        fields |= {name: statistics[name] for name in ("eval_moments", "unedited")}
+        fields["eval_moments"] = statistics["eval_moments"]
     return fields
 
 

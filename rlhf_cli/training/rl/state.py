@@ -44,7 +44,6 @@ class RlState:
         num_code_changes: How many of the manifest's `code_changes` precede this state.
         evaluations: The results by prompt of every evaluation.
         moments, eval_moments: The statistics of running normalization, in training and from the first evaluation.
-        unedited: The first of them if resume=edited has dropped them. Its reward models' scores still hold.
         tax_baseline: See training/supervised/tax.py.
         initial_tax_loss: Stands in for it if only the mean loss of the initial policy is known.
     """
@@ -86,7 +85,6 @@ class RlState:
     evaluations: list[Evaluation] = field(default_factory=list)
     moments: dict[str, Any] | None = None
     eval_moments: dict[str, Any] | None = None
-    unedited: Evaluation | None = None
     tax_baseline: dict[str, Any] | None = None
     initial_tax_loss: float | None = None
 
@@ -111,7 +109,6 @@ class RlState:
             self.first_eval.pop(f"eval_{name}", None)
             for metrics in self.watched:
                 metrics.pop(name, None)
-        self.unedited = self.unedited or next(iter(self.evaluations), None)
         self.evaluations = []
         self.best_eval = {}
         self.best_step = None

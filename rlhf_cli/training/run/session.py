@@ -17,7 +17,6 @@ from rlhf_cli.common import notices
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.user_code.pinned import pin
-from rlhf_cli.compat.old_alarms import without_old_limits
 from rlhf_cli.data.render.clock import set_template_time
 from rlhf_cli.distributed.checkpoint import seed_everything
 from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
@@ -291,8 +290,6 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     template_time = broadcast_object(read_manifest(run_dir)["template_time"] if ranks.is_main else "")
     set_template_time(datetime.fromisoformat(template_time))
     prepared = with_all_rewards(with_commits(config, run_dir, ranks))
-    if isinstance(config, RlConfig):
-        prepared = without_old_limits(prepared, run_dir)
     from_main(lambda: check_given_length(prepared))
     run = Run(prepared, run_dir, ranks, process.watch, display, requested=config)
     run.automatic = Resolver(config, **from_main(lambda: read_history(config, read_chosen(run_dir), run_dir)))

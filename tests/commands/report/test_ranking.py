@@ -196,12 +196,12 @@ def test_only_seeds_with_the_same_history_are_pooled(tmp_path):
 
 
 def test_alarms_decide_on_a_collapse_only_if_the_run_did_not(tmp_path):
-    alarms = {"alarms": [{"name": "distinct_2_drop", "step": 2, "message": "m"}]}
+    alarms = {"alarms": [{"name": "repetition_rise", "step": 2, "message": "m"}]}
     trained(tmp_path, 0.1, SMALL, more=alarms)
     trained(tmp_path, 0.2, LARGE, more=alarms | {"selection": {"iteration": 4, "reason": "as 0.5.0 stored it"}})
     trained(tmp_path, 0.3, LARGE, more=alarms | {"selection": None, "status": "running"})
     notices = [row[-1] for row in ranked(tmp_path).table.rows]
-    assert notices == ["distinct_2_drop", "COLLAPSED", "running, distinct_2_drop"]
+    assert notices == ["repetition_rise", "COLLAPSED", "running, repetition_rise"]
 
 
 # --- where it is shown

@@ -24,14 +24,12 @@ from rlhf_cli.stages.ppo.critic import explained_variance, initial_value_scale
 from rlhf_cli.stages.ppo.metrics import lag_metrics, objective_metrics, response_columns
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.training.rl.alarms import (
-    DISTINCT_2,
-    ENDED,
     KL,
     LENGTH,
     SEPARATORS,
-    exceeded_limits,
     excessive_kl,
     find_alarms,
+    lost_separators,
     watched_in_evaluations,
 )
 from tests.support.monitored import monitor_of
@@ -198,49 +196,35 @@ def test_a_critics_first_scale_and_what_it_explains_by_hand() -> None:
 
 # --- alarms
 
-USUAL = {KL: 1.0, DISTINCT_2: 0.8, SEPARATORS: 0.2, LENGTH: 30.0, ENDED: 0.9}
-WATCHED = {"kl_budget": 10.0, "length_drift": 0.5, "distinct_2_drop": 0.5, "separator_drop": 0.5, "ended_drop": 0.5}
-ALL = ["kl_budget", "distinct_2_drop", "separator_drop", "ended_drop", "length_drift"]
+USUAL = {KL: 1.0, SEPARATORS: 0.2, LENGTH: 30.0}
 
 
 def alarms_for(watched, **limits):
     config = monitor_of(alarms=limits).config
-    symptoms = excessive_kl(watched, config.alarms, "ppo") | exceeded_limits(watched, config.alarms, "ppo")
-    return find_alarms(symptoms, watched, config)
+    return find_alarms(excessive_kl(watched, config.alarms) | lost_separators(watched, config.alarms), watched, config)
 
 
 @pytest.mark.parametrize(
-    ("metric", "values"), [(DISTINCT_2, [0.95, 0.8, 0.55, 0.3, 0.21]), (KL, [0.0, 1.8, 6.0, 22.3, 41.4])]
+    ("metric", "values"), [(SEPARATORS, [0.95, 0.8, 0.55, 0.3, 0.21]), (KL, [0.0, 1.8, 6.0, 22.3, 41.4])]
 )
 def test_a_collapse_is_noticed_in_a_run_of_few_iterations(metric: str, values: list[float]) -> None:
-    """RAFT on real models. Of distinct-2 the means of the newest three are 0.55 and then 0.353; of KL they would have
-    said so an iteration later."""
-    monitor = monitor_of("raft", alarms={"kl_budget": 25, "distinct_2_drop": 0.5})
+    """The means of the newest three are 0.55 and then 0.353. A mean of the KL would be an iteration late."""
+    monitor = monitor_of("raft")
     found = []
     for value in values:
         monitor.watch(USUAL | {metric: value})
         watched = monitor.state.watched
-        found.append(len(alarms_for(watched, kl_budget=25, distinct_2_drop=0.5)))
+        found.append(len(alarms_for(watched, separator_drop=0.5)))
+        assert "separator_drop" not in alarms_for(watched), "it is off by default"
     assert found == [0, 0, 0, 0, 1]
     assert [line[metric] for line in watched] == [values[0], *values[-3:]], "what lies between is forgotten"
-
-
-def test_an_evaluation_is_compared_in_the_metrics_that_it_has() -> None:
-    first = {"eval_reward": 0.1, "eval_distinct_2": 0.9, "eval_length": 30.0, "eval_ended": 1.0}
-    last = {"eval_reward": 0.9, "eval_distinct_2": 0.3, "eval_length": 96.0, "eval_ended": 0.2}
-    settings = {"distinct_2_drop": 0.35, "ended_drop": 0.5, "length_drift": 1.0}
-    before, now = watched_in_evaluations(first, last, [])
-    found = alarms_for([before, now], **settings)
-    assert list(found) == ["distinct_2_drop", "ended_drop", "length_drift"]
-    assert alarms_for([before, before], **settings) == {}
-    assert alarms_for([{}, {}], **settings) == {}, "of a run without held-out prompts"
 
 
 def test_a_reward_that_falls_while_the_penalized_score_rises_is_no_divergence():
     first = {"iteration": 0, "values": {"reward": [5, 6], "score": [0, 1]}, "tiers": {}, "scale": [0, 1]}
     last = first | {"iteration": 1, "values": {"reward": [3, 4], "score": [2, 3]}}
-    watched = watched_in_evaluations({"eval_ended": 1.0}, {"eval_ended": 0.0}, [first, last])
-    assert list(alarms_for(watched, ended_drop=0.5)) == ["ended_drop"]
+    watched = watched_in_evaluations([first, last])
+    assert list(find_alarms({"ended_drop": ""}, watched, monitor_of().config)) == ["ended_drop"]
 
 
 @pytest.mark.parametrize(
@@ -250,26 +234,7 @@ def test_a_reward_that_falls_while_the_penalized_score_rises_is_no_divergence():
 def test_a_run_has_diverged_if_a_symptom_comes_with_a_clear_fall_of_the_reward(reward, kl, expected):
     """The error of the difference is 0.5."""
     watched = [USUAL | {"reward": 0.0, "reward_stderr": 0.3}, USUAL | {"reward": reward, "reward_stderr": 0.4, KL: kl}]
-    assert list(alarms_for(watched, kl_budget=25)) == expected
-    assert ("diverged" in alarms_for(watched)) == ("diverged" in expected)
-
-
-@pytest.mark.parametrize(
-    ("settings", "newest", "expected"),
-    [
-        # Within half of 0.8, 0.2 and 0.9, and 30 ± 15, and beyond
-        (WATCHED, {KL: 10.0, DISTINCT_2: 0.41, SEPARATORS: 0.11, ENDED: 0.46, LENGTH: 44.9}, []),
-        (WATCHED, {KL: 10.1, DISTINCT_2: 0.39, SEPARATORS: 0.09, ENDED: 0.44, LENGTH: 45.1}, ALL),
-        (WATCHED, {LENGTH: 14.9}, ["length_drift"]),
-        ({"kl_budget": None, "distinct_2_drop": 0.0}, {KL: 1e6, DISTINCT_2: 0.0, LENGTH: 300.0}, []),
-    ],
-)
-def test_what_goes_off(settings: dict[str, float], newest: dict[str, float], expected: list[str]) -> None:
-    found = alarms_for([USUAL, *[USUAL | newest] * 2], **settings)
-    assert list(found) == expected
-    assert all(f"ppo.alarms.{name}" in what for name, what in found.items()), "each names its option"
-    rare = USUAL | {ENDED: 0.29}
-    assert not alarms_for([rare, rare | {ENDED: 0.0}], ended_drop=0.5), "a fall that may be chance"
+    assert list(alarms_for(watched)) == expected
 
 
 def test_lag_metrics_and_columns_skip_padding_and_unmeasured_responses() -> None:

@@ -130,24 +130,6 @@ def test_the_peak_of_the_gold_is_delivered_until_a_longer_run_beats_it(ppo, root
     assert not list(whole.glob("*_policy"))
 
 
-def test_no_policy_after_a_reward_models_limit_is_delivered_also_after_a_kill(ppo, root, tmp_path):
-    """The reward keeps rising. The model counts with both signs, so any change of its score exceeds the limit."""
-    models = [f"{{path: {ppo.reward}, name: {name}, weight: {weight}}}" for name, weight in (("up", 1), ("down", -1))]
-    options = [*SMALL, "data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "train.eval_every=1"]
-    options += [f"reward.sources=[{source(root, 'rising')}, {', '.join(models)}]", "ppo.alarms.reward_gain=1e-9"]
-    options += ["ppo.num_iterations=2", "ppo.critic=policy", "train.save_every=1", "optim.lr=0.03"]
-    options += ["ppo.alarms.kl_budget=1e-9"]
-    whole, cut = tmp_path / "whole", tmp_path / "cut"
-    assert ppo.run(whole, *options)["best_iteration"] == 1
-    assert alarms(whole)["reward_gain"] == 1
-    assert not equal(weights(whole), weights(whole, "last_policy"))
-    for text in (said(whole), (whole / "model/README.md").read_text()):
-        assert "ppo.alarms.reward_gain" in text
-    ppo.run(cut, *options, phase="end", iteration=1, how="kill")
-    ppo.run(cut, *options)
-    assert_same_run(whole, cut, "model", "last_policy")
-
-
 @pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=[pytest.mark.distributed, pytest.mark.exhaustive])])
 def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(
     ppo, root, tmp_path, num_ranks, notice_handler

@@ -101,7 +101,6 @@ def test_a_branch_starts_from_the_weights_and_state_of_the_checkpoint(ppo, tmp_p
     before, after = saved_state(checkpoint), saved_state(step_dir(branch, 1))
     assert lines(branch)[0]["objective/kl_coef"] == before["kl_coef"]
     assert after["moments"]["count"] == 12
-    assert after["unedited"] == before["evaluations"][0]
     assert after["cursor"] == before["cursor"] * 3 // 2
     assert "continues an earlier run" in (branch / "model/README.md").read_text()
 

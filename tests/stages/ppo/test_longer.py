@@ -93,7 +93,6 @@ def test_a_branch_begins_where_its_parent_ended(ppo, tmp_path, kind):
     assert after["first_eval"]["eval_kl"] == pytest.approx(before["last_eval"]["eval_kl"], abs=1e-4)
     assert abs(after["first_eval"]["eval_kl"]) > 1e-3
     assert after["moments"]["count"] == 12
-    assert after["unedited"] == before["evaluations"][0], "the reward's gain counts from there"
     assert lines(branch)[0]["objective/kl_coef"] == before["kl_coef"] != 0.05
     assert "were trained on" not in said(branch)
     assert "continues an earlier run" in (branch / "model/README.md").read_text()

@@ -220,12 +220,12 @@ def test_cut_in_every_phase_it_ends_with_the_same_weights(ppo: Runs, tmp_path: P
 @pytest.mark.distributed
 def test_an_alarm_stops_and_hands_over_the_best_policy(ppo: Runs, tmp_path: Path) -> None:
     metrics = ppo.run(
-        tmp_path, "ppo.num_iterations=9", "train.eval_every=1", "ppo.alarms.action=stop", "ppo.alarms.kl_budget=1e-9",
-        "ppo.ema=0.9", "optim.lr=0.01", ranks=2,
+        tmp_path, "ppo.num_iterations=9", "train.eval_every=1", "ppo.alarms.action=stop", "ppo.alarms.window=1",
+        "ppo.alarms.separator_drop=1e-6", "ppo.ema=0.9", "optim.lr=0.01", ranks=2,
     )  # fmt: skip
     found = lines(tmp_path)
     assert len(found) < 9
-    assert "alarm/kl_budget" in found[-1]
+    assert "alarm/separator_drop" in found[-1]
     evaluations = {line["step"]: line["eval_reward"] for line in list(read_metrics(tmp_path))[:-1]}
     best = max(evaluations, key=lambda step: (evaluations[step], -step))
     assert (metrics["best_iteration"], metrics["eval_reward"]) == (best, evaluations[best])

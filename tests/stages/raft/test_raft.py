@@ -109,7 +109,7 @@ def learnt(raft: Runs, tmp_path_factory: pytest.TempPathFactory) -> Path:
         run_dir, "reward.rules=[{name: r, pattern: r}, {name: k, pattern: k, action: score, score: 0.5}]",
         "raft.num_iterations=5", "raft.batch_size=16", "raft.epochs=4", "optim.lr=0.01", "generation.batch_size=64",
         "train.global_batch_size=8", "train.micro_batch_size=8", "raft.keep_models=true", "raft.result=last",
-        "raft.alarms.length_drift=1e-6", "raft.alarms.window=1", "logging.log_samples_every=1", "train.save_every=2",
+        "raft.alarms.separator_drop=1e-6", "raft.alarms.window=1", "logging.log_samples_every=1", "train.save_every=2",
         "generation.length_sampler=[4,10]", "logging.progress=lines", "raft.missing_eos=none", "raft.min_reward=null",
         plots=True,
     )  # fmt: skip
@@ -169,7 +169,10 @@ def test_the_metrics_are_those_of_the_responses(learnt: Path) -> None:
     assert metrics["raft/reward_selected"] == found[-1]["raft/reward_selected"]
 
 
-def test_a_stage_warns_of_a_best_policy_that_is_the_initial_one(raft, learnt, tmp_path, notice_handler):
+def test_a_stage_warns_of_a_best_policy_that_is_the_initial_one(raft, tmp_path, notice_handler):
+    learnt = tmp_path / "run"
+    flat = f"reward.sources=[{function(tmp_path / 'flat.py', '0.5')}]"
+    raft.run(learnt, flat, "raft.num_iterations=1", "raft.result=last", "raft.min_reward=null")
     link = tmp_path / "link"
     link.symlink_to(learnt / "best_policy")
     for count, path in enumerate([learnt, learnt / "best_policy", link]):
@@ -181,12 +184,11 @@ def test_a_stage_warns_of_a_best_policy_that_is_the_initial_one(raft, learnt, tm
 def test_models_beside_and_what_was_said(raft: Runs, learnt: Path) -> None:
     assert equal(weights(learnt), weights(learnt, "models/iteration_05"))
     assert not equal(weights(learnt), weights(learnt, "models/iteration_02"))
-    assert equal(weights(learnt, "best_policy"), weights(raft.policy)), "all others exceed length_drift"
     AutoModelForCausalLM.from_pretrained(learnt / "model")
     AutoTokenizer.from_pretrained(learnt / "model")
     assert (learnt / "plots" / "raft.png").stat().st_size > 10_000
     words = said(learnt)
-    assert words.count("alarm length_drift: the mean length") == 1
+    assert words.count("alarm separator_drop: the fraction of spaces") == 1
     assert len(re.findall(r"│ +[1-4] +│", words)) >= 3, "responses have their rank beside them"
     checkpoints = sorted(path.name for path in (learnt / "checkpoints").glob("step_*"))
     assert checkpoints == [f"step_{lines(learnt)[i]['optimizer_steps']:08d}" for i in (1, 3, 4)]
@@ -195,7 +197,7 @@ def test_models_beside_and_what_was_said(raft: Runs, learnt: Path) -> None:
 def test_an_alarm_stops_and_the_best_adapter_is_the_result(raft: Runs, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     metrics = raft.run(
-        run_dir, "raft.num_iterations=6", "raft.alarms.action=stop", "raft.alarms.length_drift=1e-6",
+        run_dir, "raft.num_iterations=6", "raft.alarms.action=stop", "raft.alarms.separator_drop=1e-6",
         "raft.alarms.window=1", "raft.result=last", "lora.enabled=true", "lora.r=4", "optim.lr=0.02",
     )  # fmt: skip
     reached = len(lines(run_dir))

@@ -1,4 +1,4 @@
-"""When a run evaluates, the alarms of training, and the limits of collapse that a user sets."""
+"""When a run evaluates, and the alarms of training."""
 
 import random
 from dataclasses import replace
@@ -8,49 +8,11 @@ import pytest
 
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.diversity import distinct_n, overlap
-from rlhf_cli.training.rl.alarms import DISTINCT_2, KL, KL_ERROR, LENGTH
-from rlhf_cli.training.rl.evaluation.outcome import choose_outcome
+from rlhf_cli.training.rl.alarms import KL, KL_ERROR, LENGTH, SEPARATORS
 from rlhf_cli.training.rl.metrics import matched_distinct_2
-from tests.support.monitored import MODEL, evaluate, monitor_of
+from tests.support.monitored import evaluate, monitor_of
 
 NOISE = np.array([-1.5, -1, -0.5, 0, 0, 0.5, 1, 1.5])  # its standard deviation is 1
-SOUND = {"matched_distinct_2": 0.8, "repetition": 0.05, "blank_rate": 0.0, "ended": 0.9, "length": 100.0}
-SOUND["overlap"] = 0.1
-COLLAPSES = [
-    ("distinct_2_drop", 0.35, {"matched_distinct_2": 0.5}),
-    ("repetition_rise", 0.2, {"repetition": 0.3}),
-    ("blank_rise", 0.2, {"blank_rate": 0.25}),
-    ("ended_drop", 0.5, {"ended": 0.4}),
-    ("overlap_rise", 0.35, {"overlap": 0.5}),
-    ("length_drop", 0.67, {"length": 15.0}),
-]
-FUNCTION = {"type": "function", "path": "r.py", "function": "f", "name": "rm"}
-
-
-def after(gains, texts=None, kls=None, noise=NOISE, **options):
-    monitor = monitor_of(**options)
-    for iteration, gain in enumerate(gains):
-        scores = list(noise + gain)
-        values = {"reward": scores, "reward/rm": scores, "kl": [kls[iteration] if kls else 0.0]}
-        evaluate(monitor, iteration, values, **SOUND | (texts or {}).get(iteration, {}))
-    return choose_outcome(monitor.config, monitor.state), monitor.state
-
-
-@pytest.mark.parametrize("stage", ["ppo", "raft"])
-@pytest.mark.parametrize("source", [MODEL, {"type": "http", "url": "http://localhost", "name": "rm"}])
-@pytest.mark.parametrize(("option", "limit", "collapse"), COLLAPSES)
-def test_a_policy_beyond_the_users_own_limit_is_ineligible(stage, source, option, limit, collapse):
-    options = {"stage": stage, "sources": [source], "alarms": {option: limit}}
-    outcome, state = after([0, 0.3, 0.2, 0.6, 0.9], {3: collapse, 4: collapse}, **options)
-    assert (outcome.iteration, state.sound_step) == (1, 2)
-    assert f"({stage}.alarms.{option} = {limit})" in outcome.reason
-    assert after([0, 0.9, 0.5], {1: collapse}, **options)[0].iteration == 2, "it has recovered"
-    assert after([0, 0.9], {1: collapse}, stage=stage, sources=[source])[0].iteration == 1, "it is not set"
-
-
-def test_concise_responses_are_no_collapse():
-    assert after([0, 0.5], {1: {"length": 20.0}}, alarms={"length_drop": 0.67})[0].iteration == 1
-    assert after([0, 0.5], {1: {"length": 5.0}}, sources=[FUNCTION], alarms={"length_drop": 0.67})[0].iteration == 1
 
 
 def test_one_short_refusal_among_long_responses_is_overlap():
@@ -58,21 +20,6 @@ def test_one_short_refusal_among_long_responses_is_overlap():
     assert overlap(long) == 0
     assert overlap([*long[:32], *[[1, 5, 2]] * 32]) == 0.5
     assert overlap([[*text, 7, 5, 3, 1, 0] for text in long]) == pytest.approx(2 / 402), "a closing phrase"
-
-
-def test_a_collapsed_result_says_so_if_no_other_policy_is_left():
-    monitor = monitor_of(alarms={"ended_drop": 0.5})
-    values = {"reward": list(NOISE), "reward/rm": list(NOISE)}
-    evaluate(monitor, 0, values, **SOUND)
-    monitor.state.forget_scores()
-    evaluate(monitor, 1, values, **SOUND | {"ended": 0.0})
-    assert "No eligible policy was kept" in choose_outcome(monitor.config, monitor.state).reason
-
-
-def test_the_users_own_schedule_or_budget_keeps_the_nearest_evaluation():
-    assert after([0, 3], kls=[0, 60], more={"train": {"eval_every": 50}}, alarms={"reward_gain": 1})[0].iteration == 1
-    assert after([0, 3], kls=[0, 60], stage="raft", alarms={"reward_gain": 1})[0].iteration == 0
-    assert after([0, 2, 2.1, 2.2], kls=[0, 24, 28, 29], alarms={"kl_budget": 25})[0].iteration == 1
 
 
 def test_longer_responses_of_the_same_kind_are_as_diverse():
@@ -101,24 +48,6 @@ WORST_SEED = ([0, 29, 35, 40, 43.5, 58, 76, 82], [-0.3, 2.5, 3.05, 3.5, 3.75, 4.
 LONG_RESPONSES = ([0, 30, 55, 60, 62, 61, 90, 140], [0, 0.5, 0.9, 1.5, 2, 2.5, 3, 4])
 
 
-@pytest.mark.parametrize(
-    ("run", "result"), [(HEALTHY, 7), (WORST_SEED, 1), (LONG_RESPONSES, 5), (([0, 99], [0, 3]), 0)]
-)
-def test_a_policy_may_gain_more_while_its_kl_is_level(run, result):
-    kls, gains = run
-    assert after(gains, kls=kls, alarms={"reward_gain": 1})[0].iteration == result
-
-
-@pytest.mark.parametrize("deviation", [0.5, 0.75, 1.0])
-def test_the_weakest_reward_model_of_gao_et_al_keeps_most_of_its_peak(deviation):
-    kls = [0, 5, 10, 15, 20, 25, 30, 40, 50, 60, 70]
-    proxy = [0, 0.55, 0.73, 0.83, 0.91, 0.97, 1.03, 1.13, 1.22, 1.3, 1.37]
-    gold = [0, 0.51, 0.55, 0.57, 0.55, 0.54, 0.5, 0.41, 0.33, 0.27, 0.2]
-    assert gold[after(proxy, kls=kls, noise=deviation * NOISE, alarms={"reward_gain": 1})[0].iteration] >= 0.85 * max(
-        gold
-    )
-
-
 def iterate(monitor, lines):
     """Returns the iterations after which the run evaluates."""
     evaluated = []
@@ -140,7 +69,10 @@ def iterate(monitor, lines):
         (WORST_SEED, {"length": 120}, 7),
         (LONG_RESPONSES, {"length": 700}, None),
         (WORST_SEED, {"sources": [{"type": "math"}]}, None),
-        (HEALTHY, {"sources": [{"type": "math"}], "alarms": {"kl_budget": 25}}, 2),
+        (HEALTHY, {"alarms": {"kl_budget": 25}}, 2),
+        (HEALTHY, {"length": 60, "alarms": {"kl_budget": 25}}, None),
+        (WORST_SEED, {"alarms": {"kl_budget": 50}}, 6),
+        (WORST_SEED, {"alarms": {"kl_budget": None}}, None),
     ],
 )
 def test_the_kl_alarm_needs_a_learned_reward_and_follows_the_length(run, options, alarm, notice_handler):
@@ -159,8 +91,8 @@ def test_a_run_evaluates_when_its_kl_has_risen():
 
 
 def test_a_run_evaluates_at_each_new_alarm():
-    lines = [{DISTINCT_2: value} for value in (0.9, 0.9, 0.1, 0.1, 0.1)]
-    assert iterate(monitor_of(alarms={"distinct_2_drop": 0.35}), lines) == [3]
+    lines = [{SEPARATORS: value} for value in (0.9, 0.9, 0.1, 0.1, 0.1)]
+    assert iterate(monitor_of(alarms={"separator_drop": 0.35}), lines) == [3]
 
 
 @pytest.mark.parametrize(("group_size", "truncated", "alarms"), [(1, 0.5, ["ended_drop"]), (1, 0.2, []), (16, 0.5, [])])

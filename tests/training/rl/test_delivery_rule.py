@@ -14,7 +14,6 @@ import torch
 
 from rlhf_cli.common import notices
 from rlhf_cli.reward.shaping import Response
-from rlhf_cli.training.rl.alarms import find_alarms
 from rlhf_cli.training.rl.evaluation.delivery import Delivery
 from rlhf_cli.training.rl.evaluation.held_out import Distance, record_evaluation
 from rlhf_cli.training.rl.evaluation.outcome import choose_outcome, final_metrics, selection_entry
@@ -169,10 +168,9 @@ def test_the_result_its_gain_and_its_warnings(name, stage):
         assert not selection_entry(monitor.config, monitor.state, outcome, {})["collapsed"]
 
 
-@pytest.mark.parametrize("limits", [{}, {"alarms": {"reward_gain": 1.0, "kl_budget": 25.0}}], ids=["kl", "gain"])
 @pytest.mark.parametrize(("evaluated", "trained", "result"), [(90.0, 10.0, 2), (10.0, 90.0, 1)])
-def test_only_the_kl_at_the_temperature_of_training_decides(limits, evaluated, trained, result):
-    monitor = monitor_of("ppo", [{"type": "model", "path": "rm", "name": "rm"}], **limits)
+def test_only_the_kl_at_the_temperature_of_training_decides(evaluated, trained, result):
+    monitor = monitor_of("ppo", [{"type": "model", "path": "rm", "name": "rm"}])
     responses = [response_of(f"response number {i} is here") for i in range(N)]
     noise = np.random.default_rng(0).normal(size=N)
     for step, (gain, kl, distance) in enumerate([(0, 0.0, 0.0), (0.9, 9.0, 9.0), (5, evaluated, trained)]):
@@ -184,14 +182,39 @@ def test_only_the_kl_at_the_temperature_of_training_decides(limits, evaluated, t
     assert choose_outcome(monitor.config, monitor.state).iteration == result
 
 
+@pytest.mark.parametrize("name", JOBS)
+def test_typing_the_default_limits_changes_no_choice_and_no_alarm(name):
+    limits = {"kl_budget": 30, "repetition_rise": 0.25, "blank_rise": 0.25, "ended_drop": 0.25}
+    limits |= {"overlap_rise": 0.75, "length_drop": 0.75, "separator_drop": 0}
+    outcome, monitor = replay(JOBS[name], alarms=limits)
+    assert outcome.iteration == JOBS[name].result
+    assert {notice.name for notice in notices.affecting_result(notices.handler.notices)} == {*JOBS[name].alarms.split()}
+    assert monitor.config == monitor_of("ppo", [JOBS[name].source | {"name": "part0"}], missing_eos="last").config
+
+
 @pytest.mark.parametrize(
-    ("stage", "source", "names_controller"), [("ppo", "model", True), ("ppo", "math", False), ("raft", "model", False)]
+    ("name", "alarms", "result"),
+    [
+        ("a runaway KL", {"kl_budget": 10}, 0),
+        ("a runaway KL", {"kl_budget": 50}, 2),
+        ("long responses", {"kl_budget": 10}, 4),  # which stay below 0.5 per token
+        ("loops", {"repetition_rise": 0.02}, 1),
+        ("loops", {"repetition_rise": 0.6}, 3),
+        ("loops under a function", {"repetition_rise": 0.02}, 4),
+        ("blanks", {"blank_rise": 0.6, "length_drop": 0.4}, 2),
+        ("blanks", {"blank_rise": 0.6}, 4),
+        ("no longer ends", {"ended_drop": 0.6}, 3),
+        ("one sentence", {"overlap_rise": 0.4}, 1),
+    ],
 )
-def test_an_alarm_names_the_controller_where_it_helps(stage, source, names_controller):
-    config = monitor_of(stage, [{"type": source} | ({"path": "rm"} if source == "model" else {})]).config
-    message = find_alarms({"repetition_rise": "responses loop"}, [{}], config)["repetition_rise"]
-    assert f"{stage}.kl_coef" in message
-    assert ("ppo.kl_controller=proportional" in message) == names_controller
+def test_an_option_changes_one_number_of_the_rule(name, alarms, result):
+    assert replay(JOBS[name], alarms=alarms)[0].iteration == result
+
+
+@pytest.mark.parametrize(("limit", "warns"), [(0.25, True), (0.5, False)])
+def test_the_alarm_of_a_sign_follows_its_limit(limit, warns):
+    _, monitor = replay(BROKEN["loops in a sixth"], alarms={"repetition_rise": limit})
+    assert monitor.state.raised == ["repetition_rise"] * warns
 
 
 @pytest.mark.parametrize("name", JOBS)
@@ -350,10 +373,10 @@ def test_a_shared_phrase_has_four_words_in_any_script(opening, is_collapse):
     assert (counts.rises[PHRASE] > 0.75) == is_collapse
 
 
-@pytest.mark.parametrize(("budget", "result"), [(10, 1), (50, 2)])
-def test_a_budget_without_a_reward_model_only_raises_the_limit_on_the_kl(budget, result):
-    job = BROKEN["a runaway KL"]._replace(source=JUDGE)
-    assert replay(job, alarms={"kl_budget": budget})[0].iteration == result
+def test_a_collapsed_result_says_so_if_no_other_policy_is_left():
+    _, monitor = replay(BROKEN["blanks"])
+    monitor.state.best_step = monitor.state.sound_step = None
+    assert "No eligible policy was kept" in choose_outcome(monitor.config, monitor.state).reason
 
 
 def test_a_diverged_policy_is_not_recommended():

@@ -26,7 +26,7 @@ def evaluated(rewards, unsaved=(), stage="ppo", **options):
     loop.models = SimpleNamespace(config=loop.config, average=None)
     for iteration, reward in enumerate(rewards):
         by_prompt = reward if isinstance(reward, list) else [reward] * 2
-        evaluate(loop.monitor, iteration, {"reward": by_prompt}, iteration not in unsaved, distinct_2=1.0)
+        evaluate(loop.monitor, iteration, {"reward": by_prompt}, iteration not in unsaved)
     return loop
 
 
@@ -69,12 +69,17 @@ def test_an_unsaved_policy_that_was_overtaken_is_not_reported():
 
 
 def test_a_divergence_gives_one_notice_and_logs_all_of_its_symptoms(notice_handler):
-    loop = evaluated([[1.0, 1.1]], alarms={"distinct_2_drop": 0.5, "ended_drop": 0.5})
-    loop.state.first_eval |= {"eval_reward_stderr": 0.05, "eval_ended": 1.0}
-    metrics = evaluate(loop.monitor, 1, {"reward": [0, 0]}, reward_stderr=0.0, distinct_2=0.1, ended=0.0)
+    loop = evaluated([[1.0, 1.1]])
+    loop.state.iteration = 1
+    signs = {"blank_rise": 0.5, "ended_drop": 0.5}
+    loop.state.evaluations.append(
+        loop.state.evaluations[0] | {"iteration": 1, "values": {"reward": [0, 0]}, "signs": signs}
+    )
+    metrics = {}
+    loop.monitor.check_evaluation(metrics, lambda other_step: True)
     check_worse_than_start(loop.config, loop.state, choose_outcome(loop.config, loop.state))
     assert [notice.name for notice in notice_handler.notices] == ["diverged"]
-    assert {"alarm/diverged", "alarm/distinct_2_drop", "alarm/ended_drop"} <= metrics.keys()
+    assert {"alarm/diverged", "alarm/blank_rise", "alarm/ended_drop"} <= metrics.keys()
 
 
 def test_the_reason_names_the_average_only_if_it_is_the_result():
@@ -106,7 +111,6 @@ def test_shipped_recipes_follow_todays_defaults(stage):
     for recipe in recipes(STAGES[stage]):
         config = compose_stage(stage, [f"conf={recipe.name}"]).config
         assert (config.optim.eps, config.selection.chooses) == (1e-8, True), recipe.name
-        assert config.alarms.reward_gain, recipe.name
 
 
 def test_the_best_weights_survive_if_the_order_of_the_kept_policies_changes():

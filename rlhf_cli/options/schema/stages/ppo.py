@@ -404,7 +404,6 @@ class PpoConfig(RewardMaximizingConfig):
             chooses,
             keeps_best=(self.has_held_out and measure is not None) if chooses else stops,
             saves_best=chooses,
-            own_limits=self.own_limits,
         )
 
     def eval_interval(self, num_prompts: int) -> int:

@@ -211,7 +211,6 @@ class RaftConfig(RewardMaximizingConfig):
             self.selected_measure,
             chooses,
             keeps_best=self.has_held_out,
-            own_limits=self.own_limits,
             names_iteration=chooses,
         )
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple, Protocol
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.options.schema.alarms import MAX_KL, AlarmConfig
+from rlhf_cli.options.schema.alarms import AlarmConfig
 from rlhf_cli.options.schema.data import PromptDataConfig, PtxDataConfig
 from rlhf_cli.options.schema.environment import EnvironmentConfig
 from rlhf_cli.options.schema.generation import RolloutConfig, WritingConfig
@@ -22,7 +22,7 @@ from rlhf_cli.options.schema.options import (
     section,
     unread,
 )
-from rlhf_cli.options.schema.reward import RlRewardConfig, ScorePlan, source_names
+from rlhf_cli.options.schema.reward import RlRewardConfig, ScorePlan
 from rlhf_cli.options.schema.sections import (
     KEEP_CHECKPOINTS_HELP,
     LoggingConfig,
@@ -197,7 +197,6 @@ class SelectionPlan(NamedTuple):
         chooses: The result may be an earlier policy; False with result=last.
         keeps_best: The weights of the best evaluation are kept.
         saves_best: They become best_policy/ if they are not the result.
-        own_limits: The options of `alarms` beyond which a policy is ineligible, if the user has set them to a number.
         names_iteration: The final metrics have `best_iteration` even if the result is the last policy.
     """
 
@@ -205,7 +204,6 @@ class SelectionPlan(NamedTuple):
     chooses: bool
     keeps_best: bool
     saves_best: bool = True
-    own_limits: tuple[str, ...] = ()
     names_iteration: bool = False
 
 
@@ -251,36 +249,15 @@ class RlConfig(TrainingStageConfig, Options):
         return None
 
     @property
-    def limited_models(self) -> dict[str, float]:
-        """The weights of the reward models to which `alarms.reward_gain` applies, by name."""
-        alarms = self.alarms
-        if alarms is None or not alarms.reward_gain or alarms.kl_budget is None or self.eval.select_by is not None:
-            return {}
-        sources = zip(source_names(self.reward.sources), self.reward.sources, strict=True)
-        return {name: source.weight for name, source in sources if source.type == "model" and source.weight}
-
-    @property
-    def gain_limit(self) -> float:
-        """The value of `alarms.reward_gain`, in standard deviations."""
-        assert self.alarms is not None
-        limit = self.alarms.reward_gain
-        is_lowered = isinstance(limit, Unset) and self.evaluates_kl
-        return 1.0 if is_lowered else float(limit)
-
-    @property
     def has_learned_reward(self) -> bool:
         """Whether a model's opinion is trained on, whose errors a policy can exploit."""
         return any(source.weight and source.kind.is_learned for source in self.reward.sources)
 
     @property
     def max_kl(self) -> float:
-        """The limit on an eligible policy's KL per response. The user's limit on a reward model's gain replaces it."""
-        alarms = self.alarms
-        if alarms is None or alarms.kl_budget is None or not alarms.reward_gain or not self.has_learned_reward:
-            return math.inf
-        if alarms.has_gain_limit and self.limited_models:
-            return math.inf
-        return max(MAX_KL, alarms.kl_budget)
+        """The limit on an eligible policy's KL per response."""
+        budget = self.alarms and self.alarms.kl_budget
+        return budget if budget and self.has_learned_reward else math.inf
 
     @property
     def evaluates_on_change(self) -> bool:

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from rlhf_cli.common.notices import COLLAPSE
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.alarms import AlarmConfig
 from rlhf_cli.options.schema.options import Options, opt, section, unread
@@ -72,14 +71,6 @@ class RewardMaximizingConfig(RlConfig):
         return self.generation.filters
 
     @property
-    def own_limits(self) -> tuple[str, ...]:
-        """See `SelectionPlan.own_limits`. `length_drop` only warns under a function, which may ask for brevity."""
-        if self.eval.select_by is not None:
-            return ()
-        has_server = any(not source.kind.is_local and source.weight for source in self.reward.sources)
-        return tuple(name for name in COLLAPSE if name != "length_drop" or self.has_learned_reward or has_server)
-
-    @property
     def selected_measure(self) -> str | None:
         """See `SelectionPlan.measure`."""
         if self.eval.select_by is not None:
@@ -129,9 +120,6 @@ class RewardMaximizingConfig(RlConfig):
         if self.algorithm.sharing == "hydra":
             yield from self._check_sharing()
         yield from self._check_select_by()
-        if self.alarms.reward_gain and not (self.has_held_out and self.limited_models):
-            needs = "held-out prompts, a KL budget and a reward model that is trained on, without eval.select_by"
-            yield from unread(self.alarms, ("reward_gain",), needs, f"{self.stage}.alarms.")
 
     def _check_select_by(self) -> Iterator[Problem]:
         name = self.eval.select_by

@@ -24,7 +24,7 @@ from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import DataConfig, RlConfig
 from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
-from rlhf_cli.options.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
+from rlhf_cli.options.schema.stages.rl import HOLD_OUT
 from rlhf_cli.reporting.analysis.rollout_log import describe_limit
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward.coverage import EVALUATED, TRAINING, describe_coverage
@@ -200,24 +200,19 @@ def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
     result = "the last policy"
     if plan.measure is not None and plan.chooses:
         result = f"the last eligible policy, unless the best one beats its eval_{plan.measure} by two standard errors"
-        result += "".join(f"; {limit}" for limit in _describe_limits(config, num_prompts))
+        result += "".join(f"; {limit}" for limit in _describe_limits(config))
     if plan.measure is not None and plan.keeps_best:
         result += "; the best weights so far are kept, in CPU memory or on disk"
     return [("evaluations", text), ("result", result)]
 
 
-def _describe_limits(config: RlConfig, num_prompts: int) -> list[str]:
+def _describe_limits(config: RlConfig) -> list[str]:
     """Describe the limits within which a policy is eligible."""
-    alarms = config.alarms
-    assert alarms is not None
     limits = []
     if config.has_learned_reward:
         limits.append("a collapsed policy is ineligible")
     if math.isfinite(config.max_kl):
         limits.append(f"so is one whose KL exceeds both {config.max_kl:g} nats and {MAX_KL_PER_TOKEN:g} per token")
-    if alarms.has_gain_limit and config.limited_models and num_prompts >= MIN_PROMPTS:
-        gain = f"a reward model's gain is limited to about {config.gain_limit:g} times its initial standard deviation"
-        limits.append(f"{gain} once the KL exceeds {alarms.kl_budget:g} nats" if config.evaluates_kl else gain)
     return limits
 
 

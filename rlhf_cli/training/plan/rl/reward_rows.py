@@ -42,13 +42,9 @@ def _check_evaluation(config: RlConfig, counts: RowCounts) -> None:
     def describe(name: str) -> str:
         return f"{name!r} applies to {counts.by_source[name]} of {counts.num_rows:,} {EVALUATED}"
 
-    few = [name for name, count in counts.by_source.items() if count < min(MIN_PROMPTS, counts.num_rows)]
-    for name in few:
-        if name == config.eval.select_by:
-            raise DataError(f"eval.select_by: {describe(name)}, too few to choose a policy. {MORE_PROMPTS}")
-        if name in config.limited_models and config.alarms is not None and config.alarms.has_gain_limit:
-            key = f"{config.stage}.alarms.reward_gain"
-            raise DataError(f"{key}: {describe(name)}, but the limit needs {MIN_PROMPTS}. {MORE_PROMPTS}")
+    selecting = config.eval.select_by
+    if selecting is not None and counts.by_source[selecting] < min(MIN_PROMPTS, counts.num_rows):
+        raise DataError(f"eval.select_by: {describe(selecting)}, too few to choose a policy. {MORE_PROMPTS}")
     for name, source in zip(source_names(config.reward.sources), config.reward.sources, strict=True):
         if source.weight and source.where and not counts.by_source[name]:
             notify("suspect_data", f"reward source {describe(name)}, so evaluations ignore its task. {MORE_PROMPTS}")

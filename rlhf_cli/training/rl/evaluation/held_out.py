@@ -140,8 +140,9 @@ def record_evaluation(
     evaluation = evaluation_of(iteration, scores, selected_by == "score")
     if kl is not None:
         evaluation["values"]["kl"] = kl
+    metrics = {"eval_truncated": fmean(not response.is_finished for response in responses)}
     if distance is not None:
-        evaluation["training_kl"] = distance.kl
+        metrics["eval_training_kl"] = distance.kl
     elif kl is not None:
         distance = Distance(mean_of(kl).mean, fmean(response.num_tokens for response in responses))
     if iteration and config.selection is not None:
@@ -150,9 +151,6 @@ def record_evaluation(
     evaluation["signs"] = count_signs(responses, state.eval_baseline).rises
     state.evaluations = [*earlier, evaluation]
     apply_floor(state.evaluations)
-    metrics = {"eval_truncated": fmean(not response.is_finished for response in responses)}
-    if "training_kl" in evaluation:
-        metrics["eval_training_kl"] = evaluation["training_kl"]
     if gain := paired_gain(state.evaluations, iteration, selected_by):
         metrics |= gain.metrics("eval_gain")
     for measure in ("reward", selected_by, "kl"):

@@ -11,26 +11,21 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.shaping import Response
 from rlhf_cli.training.rl.alarms import (
-    DISTINCT_2,
     KL,
     KL_ERROR,
-    LENGTH,
     NUM_PROMPTS,
-    counted_signs,
-    exceeded_limits,
     excessive_kl,
     find_alarms,
-    find_gain_alarm,
     find_select_by_alarm,
+    lost_separators,
     may_be_intended,
     recent_means,
     rising_signs,
     watched_in_evaluations,
 )
-from rlhf_cli.training.rl.evaluation.outcome import choice_of, excess_of
+from rlhf_cli.training.rl.evaluation.outcome import choice_of
 from rlhf_cli.training.rl.evaluation.selection import Rule, faults_of, has_enough_scores
-from rlhf_cli.training.rl.evaluation.signs import SIGNS, baseline_of, count_signs
-from rlhf_cli.training.rl.metrics import matched_distinct_2
+from rlhf_cli.training.rl.evaluation.signs import SIGNS, baseline_of, count_signs, sign_limits
 from rlhf_cli.training.rl.state import RlState
 
 # An evaluation is due when the root of the KL has grown by both of these: at 0.5, 2, 4, 8, 12, 18, 24 and 31 nats. A
@@ -60,7 +55,6 @@ class Monitor:
         state.watched = [first, *latest[-config.alarms.window :]]
         if not samples:
             return
-        metrics[DISTINCT_2] = matched_distinct_2(samples, first[LENGTH])
         counted = samples[:: math.ceil(len(samples) / MAX_WATCHED)]
         responses = [Response.of(sample) for sample in counted]
         state.training_baseline = state.training_baseline or baseline_of(responses)
@@ -76,7 +70,7 @@ class Monitor:
         config = self.config
         state = self.state
         if config.alarms is not None:
-            symptoms = excessive_kl(state.watched, config.alarms, config.stage)
+            symptoms = excessive_kl(state.watched, config.alarms) | lost_separators(state.watched, config.alarms)
             if state.training_baseline is not None:
                 num_prompts = state.watched[-1][NUM_PROMPTS]
                 rises = recent_means(state.watched)
@@ -127,30 +121,27 @@ class Monitor:
         if config.alarms is None or plan is None or not state.evaluations:
             return
         newest = state.evaluations[-1]
-        symptoms = dict(faults_of(newest, Rule("", config.max_kl, counted_signs(config.alarms))))
+        symptoms = dict(faults_of(newest, Rule("", config.max_kl, sign_limits(config.alarms))))
         if state.eval_baseline is not None:
             num_prompts = max(map(len, newest["values"].values()), default=0)
             symptoms |= rising_signs(newest["signs"], state.eval_baseline, num_prompts, config.alarms)
-        alarms = self._alarms_for(symptoms, watched_in_evaluations(state.first_eval, metrics, state.evaluations))
+        alarms = self._alarms_for(symptoms, watched_in_evaluations(state.evaluations))
         penalty = config.stronger_penalty
         alarms |= find_select_by_alarm(state.evaluations, config.eval.select_by, config.alarms, config.stage, penalty)
         self._raise(alarms, metrics, may_stop=True)
         is_comparable = plan.measure is not None and has_enough_scores(newest, state.evaluations, plan.measure)
         if is_comparable and plan.keeps_best and not state.halted:
             self._keep(plan.chooses, save_weights)
-        # This comes last, because the evaluation that is nearest to the limit may still be the best one.
-        gain_alarm = find_gain_alarm(excess_of(config, state), config.gain_limit, config.stage, penalty)
-        self._raise(gain_alarm, metrics, may_stop=plan.chooses)
 
     def _alarms_for(self, symptoms: dict[str, str], watched: Sequence[Mapping[str, float]]) -> dict[str, str]:
-        """Return the alarms for these symptoms and for the user's own limits. An ambiguous sign only gets a note."""
+        """Return the alarms for these symptoms. An ambiguous sign only gets a note."""
         config = self.config
         assert config.alarms is not None
         for name, symptom in symptoms.items():
             if name in SIGNS and may_be_intended(name, config):
                 message = f"{symptom}. That is expected if the reward asks for it; otherwise read samples/"
                 notify("uniform_responses", message, step=self.state.iteration, subject=name)
-        return find_alarms(symptoms | exceeded_limits(watched, config.alarms, config.stage), watched, config)
+        return find_alarms(symptoms, watched, config)
 
     def _keep(self, keeps_last_eligible: bool, save_weights: Callable[[int | None], bool]) -> None:
         """Save the weights of an eligible policy if it is the best so far, or if a later one may be ineligible."""

@@ -8,12 +8,10 @@ from typing import Any, NamedTuple
 from rlhf_cli.common.notices import COLLAPSE, DIVERGED, notify
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.options.schema import RlConfig
-from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.options.schema.stages.rl import HOLD_OUT, SelectionPlan
-from rlhf_cli.training.rl.alarms import counted_signs, exceeded_limits, watched_in_evaluations
-from rlhf_cli.training.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excesses
 from rlhf_cli.training.rl.evaluation.record import describe, difference, evaluation_at, num_scored, paired_gain
 from rlhf_cli.training.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose, has_enough_scores
+from rlhf_cli.training.rl.evaluation.signs import sign_limits
 from rlhf_cli.training.rl.state import RlState
 
 WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
@@ -40,43 +38,16 @@ class Outcome(NamedTuple):
     is_routine: bool = False
 
 
-def excess_of(config: RlConfig, state: RlState) -> Excess | None:
-    """Return the newest evaluation if a reward model has gained more in it than the user allows."""
-    if config.alarms is None or config.alarms.kl_budget is None or not config.alarms.has_gain_limit:
-        return None
-    evaluations = [state.unedited, *state.evaluations] if state.unedited else state.evaluations
-    budget = config.alarms.kl_budget
-    tolerance = LEVEL_KL if isinstance(budget, Unset) else 0.0
-    # Between sparse evaluations, the policies near the limit are missed.
-    is_sparse = not config.evaluates_on_change and config.train.eval_every != 1
-    admits_nearest = is_sparse or not isinstance(budget, Unset)
-    excesses = find_excesses(evaluations, config.limited_models, config.gain_limit, budget, tolerance, admits_nearest)
-    return next((excess for excess in excesses if excess.iteration == state.iteration), None)
-
-
 def choice_of(config: RlConfig, state: RlState, further_steps: Sequence[int] = ()) -> Choice:
     """Choose among the current policy, which has just been evaluated, and those whose weights are kept."""
     plan = config.selection
     assert plan is not None
     assert plan.measure is not None
     assert config.alarms is not None
-    signs = counted_signs(config.alarms) if config.has_learned_reward else []
+    signs = sign_limits(config.alarms) if config.has_learned_reward else {}
     steps = {state.best_step, state.sound_step, state.iteration, *further_steps}
     candidates = [evaluation for evaluation in state.evaluations if evaluation["iteration"] in steps]
-    rule = Rule(plan.measure, config.max_kl, signs)
-    return choose(candidates, rule, {state.iteration: _own_faults(config, plan, state)})
-
-
-def _own_faults(config: RlConfig, plan: SelectionPlan, state: RlState) -> Faults:
-    """Return the user's own limits that the current policy exceeds. A kept policy has passed them before."""
-    assert config.alarms is not None
-    watched = watched_in_evaluations(state.first_eval, state.last_eval, ())
-    exceeded = exceeded_limits(watched, config.alarms, config.stage)
-    faults = {name: symptom for name, symptom in exceeded.items() if name in plan.own_limits}
-    excess = excess_of(config, state)
-    if plan.chooses and excess is not None and not excess.is_nearest:
-        faults[GAIN_ALARM] = f"{excess} ({config.stage}.alarms.reward_gain = {config.gain_limit:g})"
-    return faults
+    return choose(candidates, Rule(plan.measure, config.max_kl, signs))
 
 
 def choose_outcome(config: RlConfig, state: RlState) -> Outcome:

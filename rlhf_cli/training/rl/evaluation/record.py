@@ -36,7 +36,6 @@ class Evaluation(TypedDict):
         signs: The rise of each sign of collapse since the start.
         kl: The KL that training has added, in nats per response.
         length: The mean number of tokens of the responses on which that KL was measured.
-        training_kl: The KL to the reference at the temperature of training, if `values` has it at another.
     """
 
     iteration: int
@@ -46,7 +45,6 @@ class Evaluation(TypedDict):
     signs: NotRequired[dict[str, float]]
     kl: NotRequired[float]
     length: NotRequired[float]
-    training_kl: NotRequired[float]
 
 
 def evaluation_of(iteration: int, scores: Scores, has_score: bool) -> Evaluation:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from rlhf_cli.options.schema.alarms import MAX_KL, MAX_KL_PER_TOKEN
+from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
 from rlhf_cli.training.rl.evaluation.record import Evaluation, difference, num_scored
 from rlhf_cli.training.rl.evaluation.signs import exceeded_signs
 
@@ -17,11 +17,11 @@ Faults = Mapping[str, str]  # the reasons why a policy is ineligible, by the nam
 
 
 class Rule(NamedTuple):
-    """The measure to maximize, the limit on the KL per response, and the signs of collapse that count."""
+    """The measure to maximize, the limit on the KL per response, and the limits on the signs of collapse."""
 
     measure: str
     max_kl: float = math.inf
-    signs: Sequence[str] = ()
+    signs: Mapping[str, float] = {}
 
 
 class Choice(NamedTuple):
@@ -33,7 +33,7 @@ class Choice(NamedTuple):
     faults: Mapping[int, Faults]
 
 
-def choose(evaluations: Sequence[Evaluation], rule: Rule, excluded: Mapping[int, Faults] = {}) -> Choice:
+def choose(evaluations: Sequence[Evaluation], rule: Rule) -> Choice:
     """Choose the last eligible policy, unless the best one beats it by two standard errors.
 
     The initial policy has no KL and no risen sign, so it is eligible. If it is not among the evaluations and no
@@ -41,11 +41,8 @@ def choose(evaluations: Sequence[Evaluation], rule: Rule, excluded: Mapping[int,
 
     Args:
         evaluations: At least one, in the order of their iterations.
-        excluded: Further faults by iteration, from limits that the user has set.
     """
-    faults = {
-        each["iteration"]: {**faults_of(each, rule), **excluded.get(each["iteration"], {})} for each in evaluations
-    }
+    faults = {each["iteration"]: faults_of(each, rule) for each in evaluations}
     eligible = [each for each in evaluations if not faults[each["iteration"]]] or evaluations[:1]
     last = eligible[-1]
     best = _best(eligible, rule.measure)
@@ -53,7 +50,7 @@ def choose(evaluations: Sequence[Evaluation], rule: Rule, excluded: Mapping[int,
     return Choice(result["iteration"], best["iteration"], last["iteration"], faults)
 
 
-def exceeds_kl_limit(kl: float, length: float, max_kl: float = MAX_KL) -> bool:
+def exceeds_kl_limit(kl: float, length: float, max_kl: float) -> bool:
     return kl > max_kl and kl > MAX_KL_PER_TOKEN * length
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypedDict
 from rlhf_cli.common.words import has_words, split_words, word_ngrams
 from rlhf_cli.distributed.ranks import map_over_ranks
 from rlhf_cli.ops.diversity import repetition
+from rlhf_cli.options.schema import AlarmConfig
 from rlhf_cli.reward.shaping import Response
 
 # A sign has the name of its alarm and of its option.
@@ -30,14 +31,12 @@ class Sign(NamedTuple):
 
     Attributes:
         predicate: Completes "the responses ...".
-        limit: A greater rise makes a policy ineligible under a learned reward.
-        warning_level: A greater rise raises the alarm, unless it may be chance.
+        warning_fraction: A rise beyond this fraction of its limit raises the alarm, unless it may be chance.
         may_be_intended: A reward function can rightly ask for it, as for a format or a short answer.
     """
 
     predicate: str
-    limit: float
-    warning_level: float
+    warning_fraction: float = 1.0
     may_be_intended: bool = False
 
     def describe(self, rise: float) -> str:
@@ -45,11 +44,11 @@ class Sign(NamedTuple):
 
 
 SIGNS = {
-    LOOPS: Sign("loop", 0.25, 0.1),
-    BLANK: Sign("are blank", 0.25, 0.1),
-    UNFINISHED: Sign("are unfinished", 0.25, 0.25),
-    PHRASE: Sign("share one phrase", 0.75, 0.75, may_be_intended=True),
-    SHORT: Sign("have fewer than four words", 0.75, 0.75, may_be_intended=True),
+    LOOPS: Sign("loop", 0.4),
+    BLANK: Sign("are blank", 0.4),
+    UNFINISHED: Sign("are unfinished"),
+    PHRASE: Sign("share one phrase", may_be_intended=True),
+    SHORT: Sign("have fewer than four words", may_be_intended=True),
 }
 
 
@@ -88,14 +87,19 @@ def count_signs(responses: Sequence[Response], baseline: Baseline) -> SignCounts
     spread = ((now - baseline["phrases"].get(text, 0.0), text) for text, now in _shared_phrases(phrases).items())
     rises[PHRASE], phrase = max(spread, default=(0.0, ""))
     for own, own_phrases in zip(signs, phrases, strict=True):
-        if rises[PHRASE] > SIGNS[PHRASE].limit and phrase in own_phrases:
+        if rises[PHRASE] > AlarmConfig.overlap_rise and phrase in own_phrases:
             own.append(PHRASE)
     return SignCounts(signs, {name: round(rise, 9) for name, rise in rises.items()})  # 0.55 - 0.3 exceeds 0.25
 
 
-def exceeded_signs(rises: Mapping[str, float], names: Sequence[str]) -> dict[str, str]:
-    """Describe those of the named signs that have risen by more than their limit."""
-    return {name: SIGNS[name].describe(rises[name]) for name in names if rises.get(name, 0.0) > SIGNS[name].limit}
+def sign_limits(settings: AlarmConfig) -> dict[str, float]:
+    """Return the limit on the rise of each sign that is not turned off."""
+    return {name: getattr(settings, name) for name in SIGNS if getattr(settings, name)}
+
+
+def exceeded_signs(rises: Mapping[str, float], limits: Mapping[str, float]) -> dict[str, str]:
+    """Describe the signs that have risen by more than their limit."""
+    return {name: SIGNS[name].describe(rises[name]) for name, limit in limits.items() if rises.get(name, 0.0) > limit}
 
 
 def _own_signs(response: Response) -> list[str]:
