@@ -17,6 +17,7 @@ class Conventions(TypedDict, total=False):
     drops_head_scale: bool  # it trains without the factor and the bias of that head
     drops_marks: bool  # the template `none` joins the turns of a transcript without their marks
     joins_messages: bool  # a model without a chat template does not get one
+    has_untyped_cells: bool  # its code has got a table's cells as both text and values, until data.cell_types is set
     lacks_data_record: bool  # it has started without data.json
 
 

@@ -79,6 +79,7 @@ from rlhf_cli.training.rl.responses import (
 )
 from rlhf_cli.training.rl.samples import show_changes
 from rlhf_cli.training.run.automatic import show_block, start_dry_run
+from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, WITH_PLACEHOLDER, show_inputs
@@ -97,7 +98,9 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     candidates = prompts_from_main(lambda: open_candidates(run, config), run.ranks, run_dir)
     questions = candidates[0].questions
     from_main(lambda: _check_coverage(config, questions))
-    judges = [source for source in check_rewards(config, questions).sources if isinstance(source, JudgeSource)]
+    sources = check_rewards(config, questions).sources
+    require_cell_types(run, questions.info, sources)
+    judges = [source for source in sources if isinstance(source, JudgeSource)]
     preferences = from_main(lambda: annotated_pairs(config))
     sampling = prepare_generation(run, candidates)
     config = run.config

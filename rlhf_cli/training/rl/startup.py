@@ -27,6 +27,7 @@ from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_prompts
 from rlhf_cli.training.run.model.response_limit import measure_limit
@@ -90,6 +91,7 @@ def prepare_rewards(models: Models, prompts: PreparedPrompts, state: RlState) ->
     def trainer_state() -> TrainerState:
         return TrainerState(state.iteration, models.config.iterations.num_iterations, state.cursor / len(prompts.train))
 
+    require_cell_types(run, prompts.info, models.rewards.sources)
     models.rewards.expect_data(prompts.info, models.bundle.has_images)
     for name, description in models.rewards.describe(lambda: map(prompt_text, prompts.train), has_episodes).items():
         run.say(f"{name}: {description}")

@@ -28,6 +28,7 @@ from rlhf_cli.distributed.ranks import from_main, gather_objects, local_first
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.store.layout import has_iterations
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.data.cell_choice import had_untyped_cells
 from rlhf_cli.training.run.data.reparse import parse_again
 from rlhf_cli.training.run.session import Run
 
@@ -58,7 +59,7 @@ def _load(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT], record: 
     if record is None:
         prepared = prepare(data)
         record = record_of(prepared, prepared.digest, {})
-    elif record.parser == parser_version():
+    elif record.parser == parser_version() and not (data.cell_types != "auto" and had_untyped_cells(run)):
         prepared, record = _load_unchanged(run, data, prepare, record)
     else:
         prepared, record = parse_again(run, data, prepare, record)
