@@ -36,7 +36,7 @@ def test_a_rate_is_given_unless_the_missing_outcomes_could_make_either_side_win(
         found = safe_win_rate(np.array(shares)[:, None])
         assert (found is None) == (min(rates) < 0.5 < max(rates))
         if found:
-            assert found["rate"] == pytest.approx(np.nanmean(shares))
+            assert found["rate"] == min(rates, key=lambda rate: abs(rate - 0.5))
             assert found["low"] <= min(rates) <= max(rates) <= found["high"]
 
 

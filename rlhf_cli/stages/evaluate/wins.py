@@ -49,9 +49,9 @@ def compare_policies(
 
 
 def safe_win_rate(shares: np.ndarray) -> dict[str, float] | None:
-    """The `win_rate` of the known shares, (N, M), or None if the NaN among them could decide which side wins.
+    """The `win_rate` of shares, (N, M), or None if the NaN among them could decide which side wins.
 
-    The interval covers both extremes: that all missing comparisons are lost, and that all are won.
+    Missing comparisons count against the winner. The interval covers that all are lost, and that all are won.
     """
     is_known = ~np.isnan(shares)
     if not is_known.any():
@@ -59,8 +59,8 @@ def safe_win_rate(shares: np.ndarray) -> dict[str, float] | None:
     worst, best = (win_rate(np.where(is_known, shares, fill).mean(1)) for fill in (0.0, 1.0))
     if worst["rate"] < 0.5 < best["rate"]:
         return None
-    rate = float(np.nanmean(shares[is_known.any(1)], 1).mean())
-    return {"rate": rate, "low": min(rate, worst["low"]), "high": max(rate, best["high"])}
+    rate = worst["rate"] if worst["rate"] >= 0.5 else best["rate"]
+    return {"rate": rate, "low": worst["low"], "high": best["high"]}
 
 
 def _graded_prompts(sources: Sequence[RewardSourceConfig], measure: str, candidates: Sequence[Candidate]) -> np.ndarray:
