@@ -26,7 +26,7 @@ LAYERS = [
     ("models",),
     ("distributed",),
     ("reporting", "reward", "rollout"),
-    ("compat", "environment"),
+    ("environment",),
     ("runs",),
     ("config", "training"),
     ("launch", "stages"),
