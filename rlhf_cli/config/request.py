@@ -28,6 +28,7 @@ from rlhf_cli.options.schema import STAGES, StageInfo
 from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at
 from rlhf_cli.options.schema.options import nearest
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
+from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.history import noted_history
 from rlhf_cli.store.layout import RUN_CONFIG, is_run
@@ -214,6 +215,7 @@ def _with_source(stage: StageInfo, layer: Layer, recipe: ConfigFile | None, file
     if layer.file and layer.file.is_frozen:
         run = StoredRun.open(layer.file.path.parent)
         stored = upgrade_config(layer.values | {"stage": stage.stage}, run.manifest, run.path)
+        stored = reset_unread(stage.config, stored, given={})
         kept = {name: values for name, values in stored.items() if name not in files.own_choices}
         return layer._replace(values=kept, source=Source.REPEATED, spelled={}, position=0)
     return layer._replace(source=Source.SHIPPED) if recipe and layer.file is recipe else layer

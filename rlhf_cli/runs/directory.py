@@ -30,7 +30,7 @@ from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, METRICS, ORIGINALS, OUT
 from rlhf_cli.store.live import PROGRESS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
-from rlhf_cli.store.run_files import read_choices, read_run_config
+from rlhf_cli.store.run_files import read_choices
 from rlhf_cli.store.upgrade import MANIFEST_VERSION, is_current
 from rlhf_cli.store.versions import keep_result, next_aside_path
 
@@ -89,7 +89,7 @@ def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
             for name in (MANIFEST, OUT_OF_MEMORY, PROGRESS):
                 (run.path / name).unlink(missing_ok=True)
         elif run.manifest:
-            _write_upgrade(run.path)
+            _write_upgrade(run)
             _reopen(run, values)
         freeze(run.path, values)
         note_history(run.path)
@@ -119,8 +119,9 @@ def _try_saving(run_dir: Path, stage: str) -> None:
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-def _write_upgrade(run_dir: Path) -> None:
+def _write_upgrade(run: StoredRun) -> None:
     """Store a locked run in today's form, and keep the original files. It may be repeated after a kill."""
+    run_dir = run.path
     manifest = read_manifest(run_dir)
     if is_current(manifest):
         return
@@ -131,7 +132,7 @@ def _write_upgrade(run_dir: Path) -> None:
             for name in (RUN_CONFIG, CHOICES, MANIFEST, METRICS, "data.json"):
                 if (run_dir / name).is_file():
                     shutil.copy2(run_dir / name, folder)
-    config = read_run_config(run_dir)
+    config = run.config
     if choices := read_choices(run_dir):
         write_json(run_dir / CHOICES, choices)
     write_json(run_dir / MANIFEST, manifest)  # the facts, before the config that they come from is replaced

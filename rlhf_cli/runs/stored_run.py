@@ -8,12 +8,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
+from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.edits import contains
 from rlhf_cli.options.schema.options import REFERENCE, FromEnv, filled
+from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.input_files import Input, files_of, named_inputs, recorded_inputs
 from rlhf_cli.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
 from rlhf_cli.runs.variables import strings, value_digest
@@ -102,7 +104,7 @@ class StoredRun:
             # A deleted line would get the value for runs that predate the option.
             if contains(values, key.split(".")) and not contains(stored, key.split(".")):
                 raise self._unreadable(f"lacks {key}")
-        return cast(dict[str, Any], filled(values))
+        return reset_unread(STAGES[values["stage"]].config, filled(values), given={})
 
     def _unreadable(self, problem: str) -> ConfigError:
         advice = "so the run cannot be resumed; restore the file, or use another run_dir"

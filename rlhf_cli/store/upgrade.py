@@ -24,7 +24,6 @@ from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at, with_opti
 from rlhf_cli.options.schema.options import AUTO, item_class, known_keys
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
 from rlhf_cli.options.schema.source_types import type_of
-from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.store.layout import CHECKPOINTS, LOOP_STATE, METRICS, RUN_CONFIG
 
 Values = dict[str, Any]
@@ -150,10 +149,7 @@ RENAMED_METRICS = {"tokens": "num_tokens", "episode": "samples", "lr": "learning
 
 def upgrade_metrics(stored: Mapping[str, Any], renamed: Mapping[str, str] = RENAMED_METRICS) -> Values:
     """Return a line of metrics with today's names."""
-    line = {renamed.get(name, name): value for name, value in stored.items()}
-    if isinstance(longer := line.get("eval_longer_wins"), float):
-        line.setdefault("eval_length_baseline", max(longer, 1 - longer))
-    return line
+    return {renamed.get(name, name): value for name, value in stored.items()}
 
 
 # --- the state of the RL loop in a checkpoint
@@ -240,7 +236,7 @@ def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any], run_d
         for source in _entries(option_in(values, "reward.sources")):
             if type_of(source).is_model:
                 source["show_reasoning"] = True  # false was stored and ignored
-    return reset_unread(schema, values, given={})
+    return values
 
 
 def _todays_limits(stored: Mapping[str, Any], run_dir: Path | None) -> Values:
@@ -262,9 +258,9 @@ def _todays_limits(stored: Mapping[str, Any], run_dir: Path | None) -> Values:
 def _given_options(run_dir: Path) -> set[str] | None:
     """Return the options that were set for a run or for those that it branches from; None if a record is missing."""
     runs = [run_dir]
-    while (parent := option_in(_stored_config(runs[-1]), "ppo.continue_from")) and Path(
-        parent
-    ).expanduser() not in runs:
+    while parent := option_in(_stored_config(runs[-1]), "ppo.continue_from"):
+        if Path(parent).expanduser() in runs:
+            break
         runs.append(Path(parent).expanduser())
     records = [read_object(run / CHOICES).get("given") for run in runs]
     return None if None in records else {key for record in records for key in record or ()}

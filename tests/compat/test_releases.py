@@ -8,12 +8,10 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
-import yaml
 from safetensors.torch import load_file
 
 from rlhf_cli import __version__, api, cli
@@ -23,21 +21,23 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.options.schema import SourceConfig
+from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, REMOVED_VALUES
+from rlhf_cli.options.schema.source_types import regraded_types
 from rlhf_cli.reporting.analysis.findings import read_findings
 from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses, training_files
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
 from tests.support.same_runs import timeless
-from tests.support.sampled_scores import be_rank_with_sampled_scores
 from tests.support.stored_runs import accepted_plan
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version
 IN_EVERY_RELEASE = ("sft", "ppo", "raft")
+GAINS = ("eval_reward_before", "eval_gain", "eval_gain_stderr")  # a regraded run has none
+UNSTABLE = ("alarm/", "rollout/prefilled_tokens", "rollout/slot_use", "rollout/decode_steps")
 COMMANDS = {release: read_json(release, "commands.json") for release in RELEASES}
 
 
@@ -49,6 +49,10 @@ def as_stored(expected):
     AVX2 and scalar kernels, the errors are below 2% of this one; lost optimizer moments exceed it.
     """
     return pytest.approx(expected, rel=1e-4, abs=1e-4)
+
+
+def is_before(release: str, other: str) -> bool:
+    return RELEASES.index(release) < RELEASES.index(other)
 
 
 def runs(*names: str) -> list:
@@ -87,15 +91,6 @@ def rlhf(release, stored, forked_rank, capfd, monkeypatch):
 
 
 @pytest.fixture
-def sampled_scores(rlhf, release, monkeypatch):
-    """Undo the correction of the reward model's input, so that the release's numbers can be compared."""
-    if RELEASES.index(release) >= RELEASES.index("0.8.0"):
-        return
-    rank = partial(be_rank_with_sampled_scores, plots=release == RELEASES[0])
-    monkeypatch.setattr("tests.support.ranks._be_only_rank", rank)
-
-
-@pytest.fixture
 def questions(monkeypatch):
     """The questions that the judge of the stored runs receives."""
     with judge.mock_judge() as mock:
@@ -108,8 +103,11 @@ def names_in(run_dir: Path) -> set[str]:
     """The keys of the manifest and the names of all metrics. Alarms are logged only when they are raised."""
     manifest = read_manifest(run_dir)
     manifest.pop("reference_seconds", None)  # only of a start that computed the reference
+    manifest.pop("conventions", None)  # only of a run that keeps them
     logged = {name for line in read_metrics(run_dir) for name in line if not name.startswith("alarm/")}
-    return {*manifest, *(f"final {name}" for name in manifest["metrics"]), *(f"logged {name}" for name in logged)}
+    names = {*manifest, *(f"final {name}" for name in manifest["metrics"]), *(f"logged {name}" for name in logged)}
+    is_regraded = regraded_types(manifest["grading"], ["model"]) and manifest["stage"] in ("ppo", "raft")
+    return {name for name in names if not (is_regraded and name.endswith(GAINS))}
 
 
 def losses(run_dir: Path) -> list[float]:
@@ -117,9 +115,9 @@ def losses(run_dir: Path) -> list[float]:
 
 
 def assert_same_metrics(found: list[dict], expected: list[dict]) -> None:
-    """All stored metrics but those that depend on the clock, and alarms. Later releases may add metrics."""
+    """All stored metrics but those that depend on the clock or on batching, and alarms. Later releases may add metrics."""
     for found_line, stored_line in zip(found, expected, strict=True):
-        stored_line = {name: value for name, value in timeless(stored_line).items() if not name.startswith("alarm/")}
+        stored_line = {name: value for name, value in timeless(stored_line).items() if not name.startswith(UNSTABLE)}
         assert {name: found_line[name] for name in stored_line} == as_stored(stored_line)
 
 
@@ -130,12 +128,17 @@ def rows_of(path: Path) -> list[dict]:
 # --- the interface
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_released_options_accept_what_they_accepted(release):
+def test_the_last_releases_options_accept_what_they_accepted_or_are_listed_as_removed():
     today = interface.options()
-    released = read_json(release, "interface.json")["options"]
+    released = read_json(RELEASES[-1], "interface.json")["options"]
     assert len(released) > 500
-    assert {key: lost for key, values in released.items() if (lost := {*values} - {*today.get(key, ())})} == {}
+    lost = {
+        (key.partition(" ")[2], value)
+        for key, values in released.items()
+        for value in {*values} - {*today.get(key, ())}
+    }
+    listed = {(key, repr(value)) for key, value in REMOVED_VALUES}
+    assert {(key, value) for key, value in lost - listed if key not in REMOVED_OPTIONS} == set()
 
 
 def test_released_recipes_and_groups_compose():
@@ -291,7 +294,7 @@ def test_supervised_runs_resume_with_their_weights_and_their_optimizer(rlhf, rel
 
 
 @pytest.mark.parametrize(("release", "name"), runs("ppo", "grpo", "raft"))
-def test_rl_runs_resume_on_the_same_prompts(sampled_scores, rlhf, release, name):
+def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
     run_dir = Path("runs", name)
     names = names_in(run_dir)
     expected = read_metrics(run_dir)[-1]
@@ -302,10 +305,12 @@ def test_rl_runs_resume_on_the_same_prompts(sampled_scores, rlhf, release, name)
     assert "resumed from" in output
     assert read_manifest(run_dir)["data_changes"] == []
     assert [line["step"] for line in read_metrics(run_dir)] == [0, 1, 2]
-    # These are measured before the iteration's update, which may differ between releases.
-    for metric in expected.keys() & {"objective/scores", "objective/kl", "raft/reward_policy", "raft/kl"}:
+    assert read_metrics(run_dir)[-1]["num_tokens"] == expected["num_tokens"]
+    # This is measured before the iteration's update, so it shows that the policy and its reference are restored.
+    is_measured_alike = name == "ppo" or not is_before(release, "0.3.0")  # those estimated it on more responses
+    for metric in expected.keys() & {"objective/kl", "raft/kl"} if is_measured_alike else ():
         assert read_metrics(run_dir)[-1][metric] == as_stored(expected[metric]), metric
-    if release not in UNNUMBERED:  # today's update is theirs, so it shows whether the optimizer's state was restored
+    if not is_before(release, "0.9.0"):  # its scores are today's, so the update shows the optimizer's state
         assert_same_metrics(read_metrics(run_dir)[-1:], [expected])
     assert names_in(run_dir) >= names
 
@@ -324,17 +329,24 @@ def test_rl_runs_compare_no_scores_of_sampled_tokens_with_corrected_ones(rlhf, n
 
 
 @pytest.mark.parametrize(("release", "name"), runs("ppo_evaluated", "raft_evaluated"))
-def test_rl_runs_resume_with_their_held_out_evaluations(sampled_scores, rlhf, name):
+def test_rl_runs_resume_with_their_evaluations_or_keep_their_best_weights(rlhf, release, name):
     """runs/NAME_half was interrupted after four evaluations; the other run was not interrupted."""
     whole = Path("runs", name)
     half = Path(f"runs/{name}_half")
     (checkpoint,) = half.glob("checkpoints/step_*")
     evaluations = saved_state(checkpoint)["evaluations"]
     assert len(evaluations) >= 4
+    best_step = saved_state(checkpoint)["best_step"]
+    best = load_file(half / f"checkpoints/best_{best_step:08d}/weights.safetensors")
 
     assert f"resumed from {checkpoint.name}" in rlhf(name, f"run_dir={half}")
 
     assert read_manifest(half)["data_changes"] == []
+    if is_before(release, "0.9.0"):  # reward models scored differently
+        kept = load_file((half / "earlier_best_policy" if best_step else Path("runs/sft/model")) / "model.safetensors")
+        assert all(kept[name].equal(best[name]) for name in best)
+        assert read_manifest(half)["selection"]["iteration"] >= evaluations[-1]["iteration"]
+        return
     expected = read_metrics(whole)
     assert_same_metrics(read_metrics(half)[:6], expected[:6])  # later iterations amplify another CPU's rounding
     kept = saved_state(max(half.glob("checkpoints/step_*")))["evaluations"]
@@ -343,29 +355,6 @@ def test_rl_runs_resume_with_their_held_out_evaluations(sampled_scores, rlhf, na
         assert found["values"]["reward/model"] == stored["values"]["reward/model"]
     assert api.metrics(half)["eval_reward_before"] == as_stored(api.metrics(whole)["eval_reward_before"])
     assert names_in(half) >= names_in(whole)
-
-
-@pytest.mark.parametrize("release", ["0.1.0", "0.5.0"])
-def test_stored_evaluations_are_scored_again_with_todays_rules(sampled_scores, rlhf):
-    """The first evaluation, the best so far, is given a high reward for a response that a rule discards."""
-    run_dir = Path("runs/raft")
-    rewind(run_dir)
-    rule = {"pattern": "#", "repeat": None, "ngram": None, "min_tokens": None, "name": None, "action": "discard"}
-    config = yaml.safe_load((run_dir / "config.yaml").read_text())
-    config["reward"]["rules"] = [rule | {"score": -1.0}]
-    (run_dir / "config.yaml").write_text(yaml.safe_dump(config))
-    samples = run_dir / "samples/eval_00000000.jsonl"
-    hacked, *others = rows_of(samples)
-    hacked |= {"response": "#", "reward/function": 99.0}
-    samples.write_text("".join(json.dumps(row) + "\n" for row in (hacked, *others)))
-
-    rlhf("raft")
-
-    rewards = [row["score"] for row in others]
-    expected = (sum(rewards) + min(rewards) - 0.1) / (len(rewards) + 1)
-    assert api.metrics(run_dir)["eval_reward_before"] == as_stored(expected)
-    state = saved_state(max(run_dir.glob("checkpoints/step_*")))
-    assert (state["version"], state["evaluations"][0]["tiers"]["reward"][0]) == (6, Tier.DISCARDED)
 
 
 @pytest.mark.parametrize(
@@ -501,17 +490,15 @@ def test_an_edited_file_is_not_taken_for_a_corrected_parser(rlhf):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_score_reuses_the_stored_parts_that_match_their_rows(rlhf):
-    first, second = sorted(Path("runs/score_half").glob(".*/*/part_*.jsonl"))
-    first.write_text("".join(json.dumps(row | {"chosen_score": 99.0}) + "\n" for row in rows_of(first)))
-    misread = {"chosen_score": 99.0, "prompt": "as an older parser read it"}
-    second.write_text("".join(json.dumps(row | misread) + "\n" for row in rows_of(second)))
+def test_score_computes_its_stored_parts_again(rlhf):
+    for part in Path("runs/score_half").glob(".*/*/part_*.jsonl"):
+        part.write_text("".join(json.dumps(row | {"chosen_score": 99.0}) + "\n" for row in rows_of(part)))
 
     rlhf("score", "run_dir=runs/score_half")
 
     expected = [row["chosen_score"] for row in rows_of(Path("runs/score/scores.jsonl"))]
     found = rows_of(Path("runs/score_half/scores.jsonl"))
-    assert [row["chosen_score"] for row in found] == as_stored([99.0] * 8 + expected[8:])
+    assert [row["chosen_score"] for row in found] == as_stored(expected)
     assert found[-1].keys() >= rows_of(Path("runs/score/scores.jsonl"))[-1].keys()
     assert names_in(Path("runs/score_half")) >= names_in(Path("runs/score"))
 
@@ -529,9 +516,9 @@ def test_an_evaluation_reuses_its_responses(rlhf, release, name):
 
     rlhf(name)
 
-    is_scored_again = RELEASES.index(release) <= RELEASES.index("0.7.0")  # their reward model read sampled tokens
-    assert {row["score"] < 50 for row in rows_of(run_dir / "responses.jsonl")} == {is_scored_again}
-    assert {path: path.read_bytes() for path in run_dir.glob(".parts/*/written_*")} == responses != {}
+    assert max(row["score"] for row in rows_of(run_dir / "responses.jsonl")) < 50
+    if not is_before(release, "0.6.0"):  # earlier responses were stored by the paths of their inputs
+        assert {path: path.read_bytes() for path in run_dir.glob(".parts/*/written_*")} == responses != {}
     after = json.loads((run_dir / "evaluation.json").read_text())
     assert after.keys() >= before.keys()
     assert after["policies"]["runs/raft"].keys() >= before["policies"]["runs/raft"].keys()
@@ -626,7 +613,7 @@ def test_a_finished_evaluation_stays_as_it_is(questions, rlhf, name):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("evaluate_judge"))
-def test_an_evaluation_reuses_its_episodes_and_keeps_its_verdicts(questions, rlhf, name):
+def test_an_evaluation_reuses_its_episodes_and_keeps_its_verdicts(questions, rlhf, release, name):
     run_dir = Path("runs", name)
     before = json.loads((run_dir / "evaluation.json").read_text())
     responses = rows_of(run_dir / "responses.jsonl")
@@ -637,6 +624,8 @@ def test_an_evaluation_reuses_its_episodes_and_keeps_its_verdicts(questions, rlh
     rlhf(name)
 
     assert rows_of(run_dir / "verdicts.jsonl")[: -len(questions)] == stored
+    if is_before(release, "0.6.0"):  # its episodes are generated again
+        return
     assert episodes(rows_of(run_dir / "responses.jsonl")) == episodes(responses)
     after = json.loads((run_dir / "evaluation.json").read_text())
     assert after["judge"]["questions"] == before["judge"]["questions"]

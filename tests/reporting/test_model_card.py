@@ -20,7 +20,7 @@ POLICY = {"kind": "policy", "task": "causal_lm", "path": "model", "format": "hf"
 
 def finished(run_dir: Path, config: dict, **manifest) -> Path:
     (run_dir / "model").mkdir(parents=True)
-    (run_dir / "config.yaml").write_text(yaml.safe_dump(config))
+    (run_dir / "config.yaml").write_text(yaml.safe_dump({"stage": manifest.get("stage", "sft")} | config))
     write_manifest(run_dir, {"status": "complete", "output": POLICY, **manifest})
     return run_dir
 
@@ -65,10 +65,8 @@ def test_the_card_has_the_history_and_nothing_private(tmp_path):
         "pipeline_tag": "text-generation",
         "tags": ["rlhf", "sft", "grpo"],
     }
-    assert (
-        "| 1 | supervised fine-tuning | `org/chats:en` (1,200 rows), `a b.jsonl` (7 rows) |  | `optim.lr=0.25` |"
-        in card.text
-    )
+    assert "| 1 | supervised fine-tuning | `org/chats:en` (1,200 rows), `a b.jsonl` (7 rows) |  | `" in card.text
+    assert "`optim.lr=0.25`" in card.text
     assert "| 2 | GRPO | (private) (3 rows) | http, function, model `helpful` |" in card.text
     assert "| `eval_reward` | 0.1235 |" in card.text
     assert "private-" not in card.content

@@ -10,9 +10,10 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt
+from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.reward import source_labels
-from rlhf_cli.options.schema.source_types import type_of
+from rlhf_cli.options.schema.source_types import readers_of, type_of
 from rlhf_cli.runs.input_files import code_digests, recorded_inputs
 from rlhf_cli.store.history import history_of
 
@@ -107,8 +108,9 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     sources = {}
     for number, (name, label) in enumerate(source_labels(run.sources).items()):
         kind = type_of(run.sources[number])
-        source = run.sources[number]
-        options = {key: value for key, value in source.items() if key not in NOT_SCORING}
+        source = to_dict(RewardSourceConfig()) | run.sources[number]  # that of an environment is not stored
+        read = [key for key in source if kind.reads(key) or not readers_of(key)]
+        options = {key: source[key] for key in read if key not in NOT_SCORING}
         options["content"] = content_of(run, f"reward.sources[{number}].path", source["path"])
         options["normalized"] = run.normalizes_models and kind.is_model
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):

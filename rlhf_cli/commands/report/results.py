@@ -203,7 +203,9 @@ def _accuracy(run: RunRecord) -> Cell:
 
 
 def _length_baseline(run: RunRecord) -> Cell:
-    accuracy = run.last("eval_length_baseline")
+    """In either direction; some runs log only how often the longer response wins."""
+    longer = run.last("eval_longer_wins")
+    accuracy = run.last("eval_length_baseline") or (None if longer is None else max(longer, 1 - longer))
     return None if accuracy is None else f"{accuracy:.3f}"
 
 

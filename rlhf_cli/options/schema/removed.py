@@ -30,6 +30,7 @@ REMOVED_OPTIONS = {
 # By option and value.
 REMOVED_VALUES = {
     ("data.cell_types", "legacy"): "use text",
+    ("ppo.ptx.data.cell_types", "legacy"): "use text",
     ("model.untrained_tokens", "legacy"): "use warn",
     ("optim.lr", 0): "use auto, or a rate",
     ("ppo.kl_samples", "legacy"): "use null, or a number",

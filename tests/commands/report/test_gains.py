@@ -74,9 +74,9 @@ def test_seeds_make_one_curve_also_after_a_move(tmp_path):
     evaluated(trained(root, "fast/a", 2, optim={"lr": 1.0}), {10: (9, [1, 2, 6])})
     shutil.move(root, tmp_path / "moved")
     (curves,), remarks = drawn(tmp_path / "moved")
-    assert curves.keys() == {"ppo (2 seeds)", "fast/a"}
-    assert curves["ppo (2 seeds)"] == pytest.approx(np.array([[0, 0, 0], [0, 1, 0], [2, 4, math.sqrt(6)]]))
-    assert curves["fast/a"] == pytest.approx(np.array([[0, 0, 0], [3, 3, math.sqrt(7 / 3)]]))
+    assert curves.keys() == {"optim.lr=auto (2 seeds)", "optim.lr=1.0"}
+    assert curves["optim.lr=auto (2 seeds)"] == pytest.approx(np.array([[0, 0, 0], [0, 1, 0], [2, 4, math.sqrt(6)]]))
+    assert curves["optim.lr=1.0"] == pytest.approx(np.array([[0, 0, 0], [3, 3, math.sqrt(7 / 3)]]))
     assert [remark.rpartition(": ")[2] for remark in remarks] == ["15."]
 
 
@@ -149,9 +149,9 @@ def test_own_evaluations_and_best_of_n_join_the_chart(tmp_path):
     (recorded(scored) / "summary.json").write_text(json.dumps(make_summary(rows, {"proxy": 1, "gold": 0})))
 
     (curves,), _ = drawn(tmp_path)
-    assert curves.keys() == {"own", "ppo/covered", "best (n ≤ 2)"}
-    assert curves["ppo/covered"][1].tolist() == [1, 0, 0]
-    assert curves["own"][1] == pytest.approx([4, 3, math.sqrt(7 / 3)])
+    assert curves.keys() == {"optim.lr=1.0", "optim.lr=auto", "best (n ≤ 2)"}
+    assert curves["optim.lr=auto"][1].tolist() == [1, 0, 0]
+    assert curves["optim.lr=1.0"][1] == pytest.approx([4, 3, math.sqrt(7 / 3)])
     # The better of two gains half of their difference: 1, 2 and 6.
     assert curves["best (n ≤ 2)"][1] == pytest.approx([math.sqrt(math.log(2) - 1 / 2), 3, math.sqrt(7 / 3)])
 

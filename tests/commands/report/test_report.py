@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from omegaconf import OmegaConf
 
 from rlhf_cli import api
 from rlhf_cli.cli import main
@@ -20,6 +21,7 @@ from rlhf_cli.commands.report.runs import find_runs, read_run, read_runs, short_
 from rlhf_cli.commands.report.settings import differences, settings
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.distributed.process import FailureReport, write_record
+from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.reporting.tables import Cell
 from tests.support.report_cases import PPO, RAFT, RM, SFT, cells, make_run, parsed, texts
 from tests.support.run_files import write_choices, write_config
@@ -149,6 +151,13 @@ def test_a_row_for_each_run(tmp_path: Path) -> None:
     ]  # fmt: skip
 
 
+def complete(path):
+    """Add today's defaults to a hand-made config of PPO, as a run does."""
+    given = OmegaConf.load(path)
+    given.reward.sources = [to_dict(RewardSourceConfig()) | dict(source) for source in given.reward.sources]
+    OmegaConf.save(OmegaConf.merge(to_dict(api.compose("ppo", [])) | {"deepspeed": {"name": "auto"}}, given), path)
+
+
 def test_settings_and_what_forbids_to_compare(tmp_path: Path) -> None:
     sources = [{"type": "model", "path": "rm", "weight": 1.0}, {"type": "rouge", "weight": 0.5}]
     alike = {"generation": {"temperature": 0.5}, "eval": {"temperature": None}}  # evaluations follow the rollouts
@@ -163,6 +172,8 @@ def test_settings_and_what_forbids_to_compare(tmp_path: Path) -> None:
         "eval.temperature is 0.5 in a, b; 1.0 in c",
     ]
     # Where a run lies is said elsewhere, and what has its default not at all.
+    for run in (a, b, c):
+        complete(run / "config.yaml")
     assert {key: values for key, _, *values in settings("ppo", read_runs([a, b, c])).rows} == {
         "model.path": ["start", "start", "other"],
         "data.path": ["prompts.jsonl"] * 3,

@@ -30,7 +30,7 @@ def paying_for(word):
 
 
 def analyzed(run_dir, word="indeed", rate=0.2, sources=(), more=(), columns=()):
-    (run_dir / "config.yaml").write_text(yaml.safe_dump({"reward": {"sources": list(sources)}}))
+    (run_dir / "config.yaml").write_text(yaml.safe_dump({"stage": "ppo", "reward": {"sources": list(sources)}}))
     iterations = planted_rows({"a": paying_for(word)} | dict(more), text=with_word(word, rate))
     (analysis,) = analyze_run(write_rollouts(run_dir, [[row | dict(columns) for row in rows] for rows in iterations]))
     assert word in analysis.favored[0].name

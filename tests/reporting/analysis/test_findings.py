@@ -54,14 +54,14 @@ def test_a_run_has_rates_examples_and_a_rule(tmp_path):
     ],
 )
 def test_a_negative_weight_turns_a_bonus_into_a_penalty_also_beside_an_unlisted_source(tmp_path, name, sources):
-    (tmp_path / "config.yaml").write_text(f"reward: {{sources: {sources}}}")
+    (tmp_path / "config.yaml").write_text(f"stage: ppo\nreward: {{sources: {sources}}}")
     scores = {name: lambda text, rng: 3 * ("#" in text), "environment": lambda text, rng: 0}
     (finding,) = analyze_run(write_rollouts(tmp_path, planted_rows(scores)))[0].favored
     assert (finding.weight, finding.effect, finding.rule) == (-2, pytest.approx(-3), None)
 
 
 def test_a_source_of_weight_0_gets_no_rule(tmp_path):
-    (tmp_path / "config.yaml").write_text("reward: {sources: [{name: a, weight: 0}]}")
+    (tmp_path / "config.yaml").write_text("stage: ppo\nreward: {sources: [{name: a, weight: 0}]}")
     lines = recorded_lines(tmp_path)
     (finding,) = read_findings(tmp_path)[0].favored
     assert (finding.effect, finding.rule) == (pytest.approx(3), None)
@@ -73,11 +73,11 @@ def test_a_source_of_weight_0_gets_no_rule(tmp_path):
     [
         ("ppo: {drop_equal_groups: 2}", ["ppo.drop_equal_groups"]),
         ("{ppo: {drop_equal_groups: 0}, reward: {rules: [{action: score}, {action: discard}]}}", ["reward.rules[1]"]),
-        ("{raft: {}, reward: {rules: [{action: discard}]}}", []),
+        ("{stage: raft, reward: {rules: [{action: discard}]}}", []),
     ],
 )
 def test_rates_are_labelled_if_responses_were_replaced(tmp_path, config, filters):
-    (tmp_path / "config.yaml").write_text(config)
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump({"stage": "ppo"} | yaml.safe_load(config)))
     write_manifest(tmp_path, {"stage": "ppo", "status": "complete"})
     lines = recorded_lines(tmp_path)
     assert read_findings(tmp_path)[0].filters == filters
