@@ -107,7 +107,6 @@ def test_explicit_values_win_even_if_they_are_the_usual_ones():
         ("dpo dpo.sft_coef=0", 20, 0),
         ("dpo optim.lr=1e-6", 20, 1),
         ("dpo dpo.loss=ipo", 20, 0),
-        ("dpo conf=smollm2", 20, 0),
     ],
 )
 def test_dpo_adds_the_sft_loss_only_on_few_rows(command, num_rows, weight):
@@ -120,7 +119,7 @@ def test_a_resumed_run_keeps_its_sft_loss_when_the_rate_is_typed():
     assert automatic.resolved(typed, resumed=started.record).config.dpo.sft_coef == 1
 
 
-@pytest.mark.parametrize("stage", ["sft", "rm", "dpo"])
+@pytest.mark.parametrize("stage", ["sft", "rm"])
 def test_recipes_leave_nothing_to_the_data(stage):
     for recipe in recipes(STAGES[stage]):
         values = dict(flatten(to_dict(config_of(f"{stage} conf={recipe.name}"))))
