@@ -186,6 +186,7 @@ def test_the_last_mark_decides(source, last):
         ("729 and 1000", "1000, 729", "1000"),
         ("2, 3, and 5", r"2, 3 \text{ and } 5", "3, 5"),
         ("$x = 2$ and $y = 3$", "x=2, y=3", "3"),
+        ("$x = 2$\n$y = 3$", "x=2, y=3", "3"),
         ("2 & 3", "2, 3", "3"),
         ("negative 4", "-4", "4"),
         ("55 (pieces of drawing paper)", "55", "5"),

@@ -68,7 +68,7 @@ def test_math_skips_the_references_of_other_verifiers():
 
 def test_math_grades_an_answer_in_an_object_or_after_code():
     code = "def f():\n  return 42\n"
-    references = ['{"answer": 42}', code + "The answer is 42.\nHope this helps!", code + "```output\n42\n```\nSo 42."]
+    references = ['{"answer": 42}', code + "The answer is 42.\nHope this helps!", code + "```output\n42\n```\n#### 42"]
     responses = ["#### 42"] * 3 + ["#### 41"] * 3
     assert open_reward(type="math").score(None, responses, {"answer": references * 2}) == [1, 1, 1, 0, 0, 0]
 

@@ -29,7 +29,8 @@ PROSE_WORD = (
 )
 TOKEN = (
     r"(?P<open>\\begin|[{(\[])|(?P<close>\\end|[})\]])|〔[^〔〕]{0,99}〕"
-    r"|(?P<comma>,(?!\d{3}(?!\d))|[;&、。]|[.:](?= \D)|\. |=>|[→⇒]|\\(?:Rightarrow|implies|vee|lor|\\))"
+    r"|(?P<comma>,(?!\d{3}(?!\d))|[;&、。]|[.:](?= \D)|\. |=>|[→⇒]|\\(?:Rightarrow|implies|vee|lor|\\)"
+    r"|(?<![-+=\s]) ?\n(?!\s*[-+=]))"
     r"|(?P<word>\\(?:text\w*|mbox|mathrm(?!\{\w\}))\{(?= *[^ }])[^{}]*\}(?![(_])|WORD)|\\[A-Za-z]+|\\[^{}]"
 )
 FORMULA_TOKEN = re.compile(TOKEN.replace("WORD", WORD))
@@ -72,7 +73,7 @@ def read_values(statement: str, is_whole: bool = False) -> Answer:
     With `is_whole`, the only words allowed are units and the conjunctions of a list.
     """
     gaps, stretches = split(statement)
-    gaps = [TEXT_COMMAND.sub(r" \1 ", gap).strip(" ~;\\,") for gap in gaps]
+    gaps = [TEXT_COMMAND.sub(r" \1 ", gap).strip(" \n~;\\,") for gap in gaps]
     is_negated = any(NEGATION.search(gap[-40:]) or BOUND.search(gap[-40:]) for gap in gaps[:-1])
     is_changed = "〔" in statement or any(map(CHANGES_NUMBER.match, gaps[1:])) or CHANGES_LAST.match(gaps[-1])
     is_list = all(not gap or CONJUNCTION.search(gap[-40:]) for gap in gaps[1:-1])
