@@ -64,6 +64,13 @@ def rates_for(tuning: Tuning, hidden_size: int, lora: bool) -> Rates:
     return Rates(long, max(long, short))
 
 
+def fraction_raised(rate: float, usual: float, raised: float) -> float:
+    """Return how far a rate is from the usual one (0) to the raised one (1), on a logarithmic scale."""
+    if rate >= raised:
+        return 1.0
+    return 0.0 if rate <= usual else math.log(rate / usual) / math.log(raised / usual)
+
+
 def policy_rate(hidden_size: int, lora: bool) -> float:
     """Return the rate of PPO and GRPO: above RL_RATE's width, a power law to LARGE_POLICY_RATE."""
     rate, width = RL_RATE

@@ -70,9 +70,12 @@ def choose_dpo_rate(inputs: Inputs) -> ChosenValues:
     """
     values, reason = choose_supervised_rate(inputs)
     may_drift = inputs["dpo.loss"] == "sigmoid" or split_function(inputs["dpo.loss"]) is not None
-    weight = round(defaults.shortness(_num_samples(inputs)), 1) if may_drift and _follows_data(inputs) else 0.0
+    weight = defaults.shortness(_num_samples(inputs)) if may_drift and _follows_data(inputs) else 0.0
     if not inputs.is_unset(RATE):
-        reason = f"for {_counted(math.ceil(_num_samples(inputs)), 'row')} over all epochs"
+        reason = f"for this rate, and {_counted(math.ceil(_num_samples(inputs)), 'row')} over all epochs"
+        usual = defaults.rates_for(inputs[TUNING], inputs[WIDTH], inputs[LORA]).long
+        weight *= defaults.fraction_raised(inputs[RATE], usual, values[RATE])
+    weight = round(weight, 1)
     if weight and inputs.is_unset("dpo.sft_coef"):
         reason += "; an SFT loss is added to steady a short run, unless you set dpo.sft_coef=0"
     return ChosenValues(values | {"dpo.sft_coef": weight}, reason)
@@ -169,7 +172,7 @@ DPO_RATE = AutomaticRule(
     Phase.DATA,
     {
         RATE: f"{PREFERENCE_RATE} (orpo: as in SFT)",
-        "dpo.sft_coef": "up to 1 on few rows, if the loss is sigmoid or your own",
+        "dpo.sft_coef": "up to 1 on few rows at a raised rate, if the loss is sigmoid or your own",
     },
     reads=(*RATE_READS, "dpo.loss"),
     choose=choose_dpo_rate,

@@ -105,11 +105,12 @@ def test_explicit_values_win_even_if_they_are_the_usual_ones():
         ("dpo lora=r16", 2000, 0.4),
         ("dpo", 10_000, 0),
         ("dpo dpo.sft_coef=0", 20, 0),
-        ("dpo optim.lr=1e-6", 20, 1),
+        ("dpo optim.lr=1e-7", 20, 0),
+        ("dpo optim.lr=1e-2", 20, 1),
         ("dpo dpo.loss=ipo", 20, 0),
     ],
 )
-def test_dpo_adds_the_sft_loss_only_on_few_rows(command, num_rows, weight):
+def test_dpo_adds_the_sft_loss_only_on_few_rows_at_a_raised_rate(command, num_rows, weight):
     assert to_dict(resolved(command, num_rows))["dpo"]["sft_coef"] == weight
 
 
