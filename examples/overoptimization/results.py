@@ -62,7 +62,7 @@ class Trained:
         seconds = 0.0
         for line in read_lines(run_dir / "metrics.jsonl"):
             # A supervised stage generates and scores only to evaluate.
-            phases = ("generate", "score", "train") if "episode" in line else ("train",)
+            phases = ("generate", "score", "train") if "optimizer_steps" in line else ("train",)
             seconds += sum(line.get(f"perf/{phase}_s", 0.0) for phase in phases)
             self.seconds[line["step"]] = seconds
             if "eval_reward" in line and line["step"] in self.gains:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -80,7 +81,10 @@ def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
             recorded["files"] = _from_files(origin)
         groups = {group: choice for group, choice in recorded["groups"].items() if group not in replaced}
         given.update(recorded.get("given", []))
-        recorded["named"] = recorded.get("named", {}) | named_in_entries(merged.stage, merged.own_values)
+        named = recorded.setdefault("named", {})
+        for key, entries in named_in_entries(merged.stage, merged.own_values).items():
+            earlier = chain(named.get(key, ()), repeat(()))
+            named[key] = [sorted({*names, *old_names}) for names, old_names in zip(entries, earlier, strict=False)]
         write_json(run_dir / CHOICES, recorded | last | {"groups": groups | origin.groups, "given": sorted(given)})
 
 

@@ -25,7 +25,7 @@ from rlhf_cli.options.automatic.rule import is_automatic
 from rlhf_cli.options.automatic.table import composed_inputs
 from rlhf_cli.options.schema import LaunchConfig, flatten, public
 from rlhf_cli.options.schema.edits import contains, option_in, value_at, with_options
-from rlhf_cli.options.schema.effects import CALL_OPTIONS, neutral_options
+from rlhf_cli.options.schema.effects import CALL_OPTIONS, neutral_options, without_call_options
 from rlhf_cli.options.schema.options import is_unset
 from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.stored_run import StoredRun
@@ -68,8 +68,11 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
     dropped = {*PER_START} if is_branch else _dropped(origin, run_dir, stored, is_complete)
     usable = {key: value for key, value in fresh.differences(stored).items() if key not in dropped}
     chosen = choices.newly_chosen(origin, run_dir, stored, is_complete, is_branch)
-    layer = Layer.of({key: value for key, value in usable.items() if key not in chosen}, source)
-    merged = Merged(stage, [layer._replace(file=ConfigFile(run_dir / RUN_CONFIG)), *fresh.layers])
+    by_rules = fresh.options_from(Source.RULE) & usable.keys()
+    kept = {key: value for key, value in usable.items() if key not in chosen or (is_complete and key in by_rules)}
+    merged = Merged(stage, [Layer.of(kept, source)._replace(file=ConfigFile(run_dir / RUN_CONFIG)), *fresh.layers])
+    # A rule may have replaced a value of conf=RUN/config.yaml, which stands above this layer.
+    merged = merged.with_options({key: kept[key] for key in merged.options_from(Source.RULE) & kept.keys()}, source)
     if not (is_complete or is_branch):  # `auto` stands for the choice that the run has made
         automatic = [key for key in usable if is_unset(stage.options[key], option_in(merged.values, key))]
         merged = merged.with_options({key: usable[key] for key in automatic if not key.endswith(PLANNED)}, source)
@@ -81,8 +84,8 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
         notes += _keep_extension(run, values, fresh.spelling.shown)
     rates = {} if is_branch or values["resume"] == "edited" else _changed_rates(run, values)
     if rates:
-        kept = f"keeps {_listed(rates, fresh)}, which has replaced this command's rate"
-        notes.append(f"{run_dir}: {kept}; to train at the old rate, use another run_dir")
+        replaced = f"keeps {_listed(rates, fresh)}, which has replaced this command's rate"
+        notes.append(f"{run_dir}: {replaced}; to train at the old rate, use another run_dir")
     return merged.with_options(merged.differences(values) | rates, source), notes
 
 
@@ -147,9 +150,11 @@ def _changed_by_user(origin: Origin, run_dir: Path, stored: dict[str, Any]) -> s
     now = choices.given_options(fresh)
     before = option_in(read_choices(run_dir), "given")
     values = _with_stored_entries(fresh.values, fresh, run_dir, stored)
-    changed = {key for key in now if option_in(values, key) != option_in(stored, key)}
+    typed = now - fresh.options_from(Source.RULE)
+    changed = {key for key in typed if without_call_options(values, key) != without_call_options(stored, key)}
     changed |= now.symmetric_difference(now if before is None else before)
-    return changed | (choices.newly_chosen(origin, run_dir, stored, True, False) - now)
+    changed |= choices.newly_chosen(origin, run_dir, stored, is_complete=True, is_branch=False) - now
+    return changed.difference(neutral_options(fresh.checked[0]))
 
 
 def _kept_settings(run_dir: Path, values: dict[str, Any], fresh: Merged, parent: dict[str, Any] | None) -> list[str]:

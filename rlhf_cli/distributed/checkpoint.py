@@ -32,12 +32,11 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.ranks import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.store.bases import carry_model
-from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, DIGESTS, PARTIAL_PREFIX, unnamed_checkpoints
+from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, DIGESTS, LOOP_STATE, PARTIAL_PREFIX, unnamed_checkpoints
 from rlhf_cli.store.needed import why_needed
 from rlhf_cli.store.upgrade import upgrade_loop_state
 
 SCHEMA_VERSION = 3  # before 3, digests.json lists all files; in 1, optimizer state always has Adam's moments
-LOOP_STATE = "loop_state.json"
 OLD = ".old-"  # before the name of a checkpoint that is being replaced
 HEADROOM_BYTES = 64 * 2**20  # index, RNG and loop state, and room for the log files beside them
 

@@ -312,7 +312,11 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
         names += applying(stage.info.card_settings or (), settings)
         names += LORA_SETTINGS.split() if has_new_adapter else []
         custom = stage.info.custom_functions(settings)  # their values hold paths
-        chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings) and name not in custom]
+        chosen = [
+            _code(f"{name}={settings[name]}")
+            for name in names
+            if settings.get(name) not in (None, "auto") and name not in custom
+        ]
         if is_branch:
             chosen.append("continues an earlier run with a new optimizer")
         elif settings.get("lora.enabled") and not has_new_adapter:
@@ -383,11 +387,6 @@ def _token_rows(stages: Sequence[Stage]) -> Iterator[str]:
         if rows := stage.manifest.get("token_rows"):
             tokens = ", ".join("`" + re.sub(r"[`\s]+", " ", row["token"]) + "`" for row in rows)
             yield f"Stage {number} also trained the rows of tokens that the model could not tell from others: {tokens}."
-
-
-def _is_set(name: str, settings: Mapping[str, Any]) -> bool:
-    """optim.lr=0 leaves the learning rate to the model's size."""
-    return settings.get(name) not in (None, "auto") and not (name == "optim.lr" and settings[name] == 0)
 
 
 def _describe_data(source: Mapping[str, Any]) -> str:

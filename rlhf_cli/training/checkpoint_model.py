@@ -39,7 +39,7 @@ from rlhf_cli.options.schema import STAGES, DeepspeedConfig, from_file
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.runs.input_files import RecordedInput, as_entry
 from rlhf_cli.runs.stored_run import StoredRun
-from rlhf_cli.store.layout import MANIFEST
+from rlhf_cli.store.layout import LOOP_STATE, MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest
 from rlhf_cli.store.record import Manifest
@@ -149,7 +149,7 @@ def as_recorded(bundle: TokenizerBundle, manifest: Mapping[str, Any]) -> Tokeniz
 def loop_state(path: Path) -> dict[str, Any]:
     if damage := checkpoint.find_damage(path):
         raise ModelError(f"it is corrupt ({damage}); name another checkpoint")
-    state: dict[str, Any] = json.loads((path / checkpoint.LOOP_STATE).read_text(encoding="utf-8"))
+    state: dict[str, Any] = json.loads((path / LOOP_STATE).read_text(encoding="utf-8"))
     if state["schema_version"] not in range(1, checkpoint.SCHEMA_VERSION + 1):
         raise ModelError(f"it has format {state['schema_version']}, which this version cannot read; upgrade rlhf")
     return state

@@ -115,7 +115,7 @@ def losses(run_dir: Path) -> list[float]:
 
 
 def assert_same_metrics(found: list[dict], expected: list[dict]) -> None:
-    """All stored metrics but those that depend on the clock or on batching, and alarms. Later releases may add metrics."""
+    """All stored metrics but alarms, and those that depend on the clock or on batching. Later releases may add some."""
     for found_line, stored_line in zip(found, expected, strict=True):
         stored_line = {name: value for name, value in timeless(stored_line).items() if not name.startswith(UNSTABLE)}
         assert {name: found_line[name] for name in stored_line} == as_stored(stored_line)

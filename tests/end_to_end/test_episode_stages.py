@@ -226,7 +226,7 @@ def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, p
     first, second = lines(tmp_path / "run")
     assert first["agent/sequences"] > 1
     assert first["rollout/logprob_gap"] < 1e-4
-    assert second["episode"] == 80
+    assert second["samples"] == 80
 
 
 def test_ppo_continues_past_the_rows_whose_first_request_is_oversized(ppo, root, tmp_path):
@@ -234,7 +234,7 @@ def test_ppo_continues_past_the_rows_whose_first_request_is_oversized(ppo, root,
     ppo.run(tmp_path / "run", *agent_words(root, "oversized"), *options)
     first, second = lines(tmp_path / "run")
     assert 0 < first["tools/crash_rate"] == first["agent/rejected_requests"] < 1
-    assert second["episode"] == 12
+    assert second["samples"] == 12
 
 
 def test_ppo_stops_if_no_episode_of_its_first_iteration_has_a_turn(ppo, root, tmp_path):

@@ -12,7 +12,7 @@ from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import plan_for
-from rlhf_cli.options.automatic import rewards
+from rlhf_cli.options.automatic import optimization, rewards
 from rlhf_cli.options.schema import AlarmConfig, RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, REMOVED_VALUES
 from rlhf_cli.options.schema.source_types import GRADING, regraded_types
@@ -236,3 +236,31 @@ def test_a_branch_keeps_a_limit_that_was_set_for_an_ancestor(given, kept):
 def test_a_typed_rate_stays_that_of_the_critic(tmp_path):
     unpack("0.6.0", tmp_path)
     assert read_manifest(Path("runs/ppo_evaluated_half"))["derived"]["ppo.critic_lr"] == 0.01
+
+
+def test_a_resume_does_not_hide_an_omitted_option_of_an_entry_from_redo():
+    Path("own.yaml").write_text("reward: {sources: [{path: org/rm}]}")
+    start("ppo", "conf=own.yaml", "reward.sources.0.weight=0.5")
+    resumed = compose_stage("ppo", [*INPUTS, "conf=own.yaml"])
+    take_directory(Path("run"), "unfinished", resumed.values, resumed.origin).close()
+    assert step_of("ppo", *INPUTS, "conf=own.yaml", "resume=redo") is Step.REDO
+
+
+@pytest.mark.parametrize("word", ["reward.sources.0.timeout=5", "ppo.kl_samples=8"])
+def test_a_change_that_affects_no_result_lets_no_changed_rule_reach_a_run(word, monkeypatch):
+    judge = "reward.sources=[{type: judge, url: 'http://localhost/v1', model: m}]"
+    words = [judge, "ppo.kl_coef=0"]
+    start("ppo", *words)
+    monkeypatch.setattr(optimization, "STEPS_PER_EPOCH", 2)
+    assert step_of("ppo", *INPUTS, *words, word, "resume=redo") is Step.RESUME
+
+
+@pytest.mark.parametrize("resume", ["auto", "redo"])
+def test_a_changed_rule_does_not_reach_a_run_that_repeats_another(resume, monkeypatch):
+    start("ppo", LEARNED)
+    Path("run").rename("first")
+    words = ["conf=first/config.yaml", "ppo.kl_coef=0.1"]
+    start("ppo", *words)
+    monkeypatch.setattr(optimization, "STEPS_PER_EPOCH", 2)
+    assert step_of("ppo", *INPUTS, *words, f"resume={resume}") is Step.RESUME
+    assert step_of("ppo", *INPUTS, words[0], "ppo.kl_coef=0.2", "resume=redo") is Step.REDO

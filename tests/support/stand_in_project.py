@@ -198,7 +198,7 @@ def remembering(function, key):
 CACHED = [
     (files, "parse_yaml", remembering(files.parse_yaml, lambda text, path: text)),
     (yaml, "safe_dump", remembering(yaml.safe_dump, lambda values: values)),
-    (stored_run, "upgraded", remembering(stored_run.upgraded, lambda schema, values: values)),
+    (stored_run, "reset_unread", remembering(stored_run.reset_unread, lambda schema, values: values)),
     (compose, "read_request", remembering(compose.read_request, lambda stage, *arguments: arguments)),
     (compose, "merge_request", remembering(compose.merge_request, lambda _, request, now: id(request))),
 ]

@@ -23,8 +23,8 @@ from rlhf_cli.options.automatic.rule import (
 )
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import to_dict
-from rlhf_cli.options.schema.edits import option_in, with_options, with_values
-from rlhf_cli.options.schema.effects import CALL_OPTIONS
+from rlhf_cli.options.schema.edits import with_options, with_values
+from rlhf_cli.options.schema.effects import without_call_options
 from rlhf_cli.options.schema.options import AutoLength, Unset
 
 
@@ -92,10 +92,10 @@ class Parent:
 
 
 def _compared(values: Mapping[str, Any], key: str) -> Any:
-    value = option_in(values, key)
+    value = without_call_options(values, key)
     if key == "ppo.critic" and value in ("reward", "policy"):  # a branch leaves it automatic, and continues that critic
         return "auto"
-    return [source | dict.fromkeys(CALL_OPTIONS) for source in value or ()] if key == "reward.sources" else value
+    return value
 
 
 class Resolver:

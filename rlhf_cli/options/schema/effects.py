@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.options import known_keys
 from rlhf_cli.options.schema.reward import RewardSourceConfig
 
@@ -37,3 +38,9 @@ def is_among(key: str, options: Collection[str]) -> bool:
 
 # Options of a reward source or a judge that affect how it is called, but not its results.
 CALL_OPTIONS = tuple(neutral_options(RewardSourceConfig()))
+
+
+def without_call_options(values: Mapping[str, Any], key: str) -> Any:
+    """Return an option of a nested config, in a form that does not depend on how its reward sources are called."""
+    value = option_in(values, key)
+    return [source | dict.fromkeys(CALL_OPTIONS) for source in value or ()] if key == "reward.sources" else value

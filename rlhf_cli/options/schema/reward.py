@@ -316,10 +316,6 @@ class RuleConfig(Options):
         " replaces the reward; the lowest matching rule applies",
     )
 
-    @property
-    def is_penalty(self) -> bool:
-        return self.action == "score" and self.score <= 0
-
     def check(self) -> Iterator[Problem]:
         named = [n for n in ("pattern", "repeat", "min_tokens") if getattr(self, n) is not None]
         if len(named) != 1:

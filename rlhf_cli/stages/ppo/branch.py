@@ -60,7 +60,7 @@ def _statistics(state: Mapping[str, Any]) -> dict[str, Any]:
 def _of_checkpoint(checkpoint: Path) -> Handover:
     stored = read_json_object(checkpoint / BRANCH / BRANCH_STATE, f"; delete {checkpoint / BRANCH}")
     state = upgrade_loop_state(stored["loop"])
-    statistics = {} if stored["has_later_edits"] or "moments" not in state else _statistics(state)
+    statistics = {} if stored["has_later_edits"] or "eval_moments" not in state else _statistics(state)
     iteration = state["iteration"]
     return Handover(iteration, iteration, state["cursor"], state["kl_coef"], statistics, state["grading"])
 

@@ -52,7 +52,7 @@ def test_the_policy_learns_and_every_line_says_how_far_it_has_come(learnt: Path)
     assert not any("alarm/negative_kl" in line for line in found)
     assert [line["step"] for line in found] == list(range(9))
     assert found[-1]["optimizer_steps"] == 8 * 2 * 2
-    counters = {"step", "episode", "epoch", "tokens", "num_tokens", "samples", "seconds"}
+    counters = {"step", "epoch", "num_tokens", "samples", "seconds"}
     assert all(counters <= line.keys() for line in found), "that of the evaluation before the first iteration, too"
     assert (found[0]["samples"], found[0]["num_tokens"]) == (0, 0)
     assert all(earlier["seconds"] < later["seconds"] for earlier, later in pairwise(found)), "evaluations count as well"
@@ -181,7 +181,7 @@ def test_two_ranks_end_where_one_does_whatever_happens_to_them(ppo: Runs, tmp_pa
     assert others[0]["objective/kl"] == 0.0 != others[1]["objective/kl"]
     assert second["loss/ptx"] < first["loss/ptx"]
     assert metrics["alignment_tax"] < 0, "the text that it also trains on gets likelier"
-    assert first["lr"] == pytest.approx(10 * 3e-5 * 576 / 32), "by the model's size"
+    assert first["learning_rate"] == pytest.approx(10 * 3e-5 * 576 / 32), "by the model's size"
     assert read_manifest(two)["output"]["kind"] == "adapter"
     for model in ("model", "last_policy", "critic"):
         ours, theirs = weights(one, model), weights(two, model)
@@ -201,7 +201,7 @@ def test_cut_in_every_phase_it_ends_with_the_same_weights(ppo: Runs, tmp_path: P
     assert not equal(average, weights(whole, "last_policy"))
     assert not equal(average, weights(ppo.policy))
     first, *_, last = lines(whole)
-    assert last["lr"] == last["critic_lr"] == pytest.approx(3e-5 * 576 / 32)
+    assert last["learning_rate"] == last["critic_lr"] == pytest.approx(3e-5 * 576 / 32)
     assert last["epoch"] == 3, "6 x 16 responses to 32 prompts"
     assert last["objective/kl_coef"] != first["objective/kl_coef"], "it is controlled"
     assert abs(first["objective/scores"]) < 1e-6 < abs(last["objective/scores"]), "less the mean of all rewards so far"
