@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from rlhf_cli.commands.report.conditions import Source, content_key, content_of, reward_sources
-from rlhf_cli.commands.report.gains import paired, prompt_means
+from rlhf_cli.commands.report.conditions import Source, content_key, content_of, reward_sources, sampling_options
+from rlhf_cli.commands.report.gains import prompt_means
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import is_positive
 from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt, read_run
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.stats.means import Mean, mean_over_seeds
-from rlhf_cli.reporting.plots import Row
+from rlhf_cli.reporting.plots import Row, as_number
 from rlhf_cli.reporting.tables import JUDGE, REWARD
 from rlhf_cli.store.layout import CHECKPOINTS
 from rlhf_cli.store.locate import find_parent, run_of
@@ -25,11 +25,11 @@ from rlhf_cli.store.policies import Origin, origin_of
 ENVIRONMENT = "environment"
 # The digests, directories and origins of one model. Two models are the same if they have one in common.
 Identity = set[str | Path | Origin]
-Scores = Sequence[float | None]  # of each prompt
+T = TypeVar("T")
 
 
 class EvaluatedGain(NamedTuple):
-    """A gain in one reward. is_detail: it confirms nothing about the run, and matters only as a loss."""
+    """A gain in one reward. is_detail: it confirms nothing about the run, and matters only if it fell."""
 
     name: str
     gain: Mean
@@ -37,21 +37,60 @@ class EvaluatedGain(NamedTuple):
     is_detail: bool
 
     @property
+    def has_fallen(self) -> bool:
+        return is_positive(self.gain._replace(mean=-self.gain.mean))
+
+    @property
     def is_loss(self) -> bool:
-        return self.is_higher_better and is_positive(self.gain._replace(mean=-self.gain.mean))
+        return self.is_higher_better and self.has_fallen
+
+
+class Measure(NamedTuple):
+    """A reward. The scores of two policies can be paired if its conditions are equal, whatever its name."""
+
+    name: str
+    is_higher_better: bool
+    conditions: Hashable
+
+
+class _Reward(NamedTuple):
+    """A source of `rlhf evaluate`, its total or its judge.
+
+    Attributes:
+        conditions: Equal for rewards whose scores can be paired.
+        scores: Reads those of a policy. A negative weight is applied, so that higher is better.
+        opponent: The policy with which the judge compared all others.
+    """
+
+    label: str
+    conditions: Hashable
+    scores: Callable[[str], dict[Prompt, float]]
+    notes: Sequence[str | None] = ()
+    is_higher_better: bool = True
+    is_total: bool = False
+    opponent: str | None = None
 
 
 def evaluated_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> list[EvaluatedGain]:
     """Return the gains of a run's result in the evaluations among `runs`, and in its own. Adds to their problems."""
-    models = _Models(outdated)
+    gains = _read_all(runs, partial(_of_evaluation, run, _Models(outdated))) + _read(run, _of_training)
+    return [gain for gain in dict.fromkeys(gains) if gain.has_fallen or not gain.is_detail]
 
-    def read(record: RunRecord, reader: Callable[[], Iterator[EvaluatedGain]]) -> list[EvaluatedGain]:
-        return attempt(lambda: list(reader()), [], record.path, record.problems, "; the recommendation omits it")
 
-    evaluations = [other for other in runs if other.comparison and other.status == "complete"]
-    gains = [gain for other in evaluations for gain in read(other, partial(_of_evaluation, run, other, models))]
-    gains += read(run, partial(_of_training, run))
-    return [gain for gain in dict.fromkeys(gains) if gain.is_loss or not gain.is_detail]
+def evaluated_scores(
+    run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated
+) -> dict[Measure, dict[Prompt, float]]:
+    """Return the scores of a run's result in the evaluations among `runs`, and in the sources that it only logs."""
+    return dict(_read_all(runs, partial(_scores_in_evaluation, run, _Models(outdated))) + _read(run, _logged_scores))
+
+
+def _read(run: RunRecord, reader: Callable[[RunRecord], Iterator[T]]) -> list[T]:
+    return attempt(lambda: list(reader(run)), [], run.path, run.problems, "; the recommendation omits it")
+
+
+def _read_all(runs: Sequence[RunRecord], reader: Callable[[RunRecord], Iterator[T]]) -> list[T]:
+    """Read every finished evaluation."""
+    return [each for run in runs if run.comparison and run.status == "complete" for each in _read(run, reader)]
 
 
 class _Models:
@@ -104,7 +143,7 @@ def _result(run: RunRecord) -> Identity:
     return model | {run.path / "last_policy"} if run.delivers_average else model
 
 
-def _of_evaluation(run: RunRecord, evaluation: RunRecord, models: _Models) -> Iterator[EvaluatedGain]:
+def _of_evaluation(run: RunRecord, models: _Models, evaluation: RunRecord) -> Iterator[EvaluatedGain]:
     """Compare the result with the run's start, or else with the nearest ancestor that was evaluated."""
     stored = json.loads((evaluation.path / "evaluation.json").read_bytes())
     policies = models.policies(evaluation, stored)
@@ -116,54 +155,86 @@ def _of_evaluation(run: RunRecord, evaluation: RunRecord, models: _Models) -> It
     if not (results and baselines):
         return
     age, baseline = baselines[0]
+    is_plain = age == 0 and len(results) == 1 and not run.delivers_average
+    rewards = list(_rewards(evaluation, stored))
+    for policy in results:
+        pair = "" if is_plain else f"{policy} against {baseline}"
+        for reward in (each for each in rewards if each.opponent in (None, policy, baseline)):
+            if gain := _mean_gain(reward.scores(policy), reward.scores(baseline)):
+                name = _with_notes(reward.label, *reward.notes, pair)
+                yield EvaluatedGain(name, gain, reward.is_higher_better, reward.is_total or age > 0)
+
+
+def _scores_in_evaluation(
+    run: RunRecord, models: _Models, evaluation: RunRecord
+) -> Iterator[tuple[Measure, dict[Prompt, float]]]:
+    stored = json.loads((evaluation.path / "evaluation.json").read_bytes())
+    result = _result(run)
+    for policy, model in models.policies(evaluation, stored).items():
+        for reward in _rewards(evaluation, stored) if model & result else ():
+            name = _with_notes(reward.label, *reward.notes)
+            yield Measure(name, reward.is_higher_better, reward.conditions), reward.scores(policy)
+
+
+def _rewards(evaluation: RunRecord, stored: Row) -> Iterator[_Reward]:
+    """Yield everything that an evaluation has scored. stored: its evaluation.json."""
     rows = read_rows(evaluation.path / "responses.jsonl", bool)[0]
-    prompts = list(evaluation.answers[baseline])
     first = next(iter(stored["policies"]))
+    prompts = list(evaluation.answers[first])
 
-    def scores(column: str | None, policy: str) -> Scores:
-        return prompt_means(rows, policy, column, len(prompts), stored["samples_per_prompt"])
+    def scores(column: str | None, weight: float, policy: str) -> dict[Prompt, float]:
+        return _known(prompts, prompt_means(rows, policy, column, len(prompts), stored["samples_per_prompt"]), weight)
 
-    def verdicts(policy: str) -> Scores:  # the judge compares each policy with the first
+    def totals(policy: str) -> dict[Prompt, float]:
+        return scores(None, 1, policy) if REWARD in stored["policies"][policy] else {}
+
+    def verdicts(policy: str) -> dict[Prompt, float]:
+        if policy == first:
+            return dict.fromkeys(prompts, 0.5)
         judged = [row.get(JUDGE) for row in rows if row["policy"] == policy and row["sample"] == 0]
-        return [0.5] * len(judged) if policy == first else judged
-
-    def gain_of(policy: str, read: Callable[[str], Scores], weight: float = 1) -> Mean | None:
-        return _mean_gain(paired(prompts, read(policy), read(baseline)), weight)
+        return _known(prompts, judged) if JUDGE in stored["win_rates"].get(policy, {}) else {}
 
     is_total = "by_source" not in rows[0]
     has_only_episodes = not evaluation.sources and any(row.get("score") is not None for row in rows)
     if has_only_episodes or ENVIRONMENT in rows[0].get("by_source", ()):
         evaluation = _with_environment(evaluation)
     sources = reward_sources(evaluation, is_total=True)
-    is_plain = age == 0 and len(results) == 1 and not run.delivers_average
-    for policy in results:
-        pair = "" if is_plain else f"{policy} against {baseline}"
-        for (name, source), options in zip(sources.items(), evaluation.sources, strict=True):
-            weight = 1 if is_total else options.get("weight", 1)
-            if gain := gain_of(policy, partial(scores, None if is_total else name), weight):
-                yield EvaluatedGain(_name(source, options, pair), gain, source.is_higher_better, age > 0)
-        if not is_total and REWARD in stored["policies"][policy] and (gain := gain_of(policy, partial(scores, None))):
-            yield EvaluatedGain(_with_notes(f"the total reward of {evaluation.name}", pair), gain, True, True)
-        rates = stored["win_rates"].get(baseline if policy == first else policy, {})
-        if first in (policy, baseline) and JUDGE in rates and (gain := gain_of(policy, verdicts)):
-            yield EvaluatedGain(_with_notes("the win rate by the judge", pair), gain, True, age > 0)
+    for (name, source), options in zip(sources.items(), evaluation.sources, strict=True):
+        read = partial(scores, None, 1) if is_total else partial(scores, name, options.get("weight", 1))
+        conditions = (source.identity, is_total, sampling_options(evaluation), frozenset(prompts))
+        yield _Reward(source.label, conditions, read, _notes(source, options), source.is_higher_better)
+    if not is_total:
+        yield _Reward(f"the total reward of {evaluation.name}", (evaluation.path, REWARD), totals, is_total=True)
+    yield _Reward("the win rate by the judge", (evaluation.path, JUDGE), verdicts, opponent=first)
 
 
 def _of_training(run: RunRecord) -> Iterator[EvaluatedGain]:
     """Compare an RL run's own evaluations. Its held-out gain already covers the sources that it optimizes."""
+    for measure, is_optimized, before, after in _own_sources(run):
+        if gain := _mean_gain(after, before):
+            yield EvaluatedGain(measure.name, gain, measure.is_higher_better, is_optimized)
+
+
+def _logged_scores(run: RunRecord) -> Iterator[tuple[Measure, dict[Prompt, float]]]:
+    return ((measure, after) for measure, is_optimized, _, after in _own_sources(run) if not is_optimized)
+
+
+def _own_sources(run: RunRecord) -> Iterator[tuple[Measure, bool, dict[Prompt, float], dict[Prompt, float]]]:
+    """Yield each source of an RL run, whether it is optimized, and its held-out scores of the start and the result."""
     samples = dict(run.samples)
     if not (run.is_rl and run.has_one_reward and {0, run.delivered} <= samples.keys()):
         return
-    prompts = [prompt for prompt in samples[0] if prompt in samples[run.delivered]]
     if any(f"{REWARD}/{ENVIRONMENT}" in row for row in samples[0].values()):
         run = _with_environment(run)
     for (name, source), options in zip(reward_sources(run, is_total=True).items(), run.sources, strict=True):
-        before = [samples[0][prompt].get(f"{REWARD}/{name}") for prompt in prompts]
-        after = [samples[run.delivered][prompt].get(f"{REWARD}/{name}") for prompt in prompts]
         weight = options.get("weight", 1)
+        before, after = (
+            _known(list(samples[step]), [row.get(f"{REWARD}/{name}") for row in samples[step].values()], weight)
+            for step in (0, run.delivered)
+        )
+        label = _with_notes(f"held-out {source.label}", *_notes(source, options))
         is_optimized = bool(weight) or name == run.settings.get("eval.select_by")
-        if gain := _mean_gain(paired(prompts, after, before), weight):
-            yield EvaluatedGain(f"held-out {_name(source, options)}", gain, source.is_higher_better, is_optimized)
+        yield Measure(label, source.is_higher_better, source.identity), is_optimized, before, after
 
 
 def _with_environment(run: RunRecord) -> RunRecord:
@@ -173,16 +244,20 @@ def _with_environment(run: RunRecord) -> RunRecord:
     return replace(run, sources=[*run.sources, {"type": ENVIRONMENT}])
 
 
-def _mean_gain(gains: dict[Prompt, float], weight: float) -> Mean | None:
-    """Average the gains in a source's own scores. A negative weight is applied, so that higher is better."""
+def _known(prompts: Sequence[Prompt], scores: Sequence[object], weight: float = 1) -> dict[Prompt, float]:
+    """Return the scores that are not missing. A negative weight is applied, so that higher is better."""
     factor = weight if weight < 0 else 1
-    return mean_over_seeds([{prompt: factor * gain for prompt, gain in gains.items()}])
+    pairs = zip(prompts, map(as_number, scores), strict=True)
+    return {prompt: factor * score for prompt, score in pairs if score is not None}
 
 
-def _name(source: Source, options: dict[str, str], pair: str = "") -> str:
-    """Name a source. One without a name gets its path, since two functions may both be called `reward`."""
-    path = "" if options.get("name") else options.get("path")
-    return _with_notes(source.label, path, source.scale and f"{source.scale} scale", pair)
+def _mean_gain(after: dict[Prompt, float], before: dict[Prompt, float]) -> Mean | None:
+    return mean_over_seeds([{prompt: after[prompt] - before[prompt] for prompt in before if prompt in after}])
+
+
+def _notes(source: Source, options: dict[str, str]) -> list[str | None]:
+    """Describe a source. One without a name gets its path, since two functions may both be called `reward`."""
+    return ["" if options.get("name") else options.get("path"), source.scale and f"{source.scale} scale"]
 
 
 def _with_notes(name: str, *notes: str | None) -> str:

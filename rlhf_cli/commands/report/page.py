@@ -29,6 +29,7 @@ from rlhf_cli.commands.report.results import (
     utc_words,
     without_empty_columns,
 )
+from rlhf_cli.commands.report.rivals import cross_checked
 from rlhf_cli.commands.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.commands.report.settings import automatic_values, differences, settings
 from rlhf_cli.commands.report.svg import as_svg
@@ -72,7 +73,7 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
     gains, gain_remarks = gain_charts(runs, outdated, legend)
     curves = chart_groups(runs, legend)
     policies = [run for run in runs if run.group == "policies"]
-    ranking = rank_settings(labeled_settings(policies))
+    ranking = cross_checked(rank_settings(labeled_settings(policies)), runs, outdated)
     blocks = comparison_blocks(ranking, policies, legend)
     chain = make_chain(runs, outdated)
     recommendations, limits = recommend(runs, ranking, chain, outdated)

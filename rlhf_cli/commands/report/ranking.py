@@ -42,8 +42,22 @@ class Setting:
         return mean_over_seeds(list(self.gains.values()))
 
     @property
+    def broken_runs(self) -> list[RunRecord]:
+        return [run for run in self.runs if run.has_collapsed or run.status == "failed"]
+
+    @property
     def is_sound(self) -> bool:
-        return not any(run.has_collapsed or run.status == "failed" for run in self.runs)
+        return not (self.broken_runs or any(run.collapse_alarms for run in self.runs))
+
+    @property
+    def best_run(self) -> RunRecord:
+        """The seed whose model stands for the setting."""
+
+        def merit(run: RunRecord) -> tuple[bool, bool, float]:
+            is_sound = not (run.has_collapsed or run.collapse_alarms)
+            return is_sound, run.has_weights, fmean(self.gains[run.seed].values())
+
+        return max((run for run in self.runs if self.gains.get(run.seed)), key=merit)
 
 
 class RankedGroup(NamedTuple):
@@ -53,6 +67,8 @@ class RankedGroup(NamedTuple):
         letter: Tells it from the other groups; "" if there are none.
         verdict: Says whether the first setting is the best; "" if it is the only one.
         winner: The first setting, if it clearly is.
+        is_disputed: Whether another reward contradicts the first setting's lead or gain; see rivals.py.
+        alternative: The setting to consider in that case.
     """
 
     letter: str
@@ -60,6 +76,8 @@ class RankedGroup(NamedTuple):
     settings: list[Setting]
     verdict: str
     winner: Setting | None
+    is_disputed: bool = False
+    alternative: Setting | None = None
 
     @property
     def name(self) -> str:
@@ -196,7 +214,7 @@ def _last_gain(run: RunRecord) -> float | None:
     return points[-1].y - points[0].y if points else None
 
 
-def _lead(first: Setting, second: Setting) -> Mean | None:
+def paired_lead(first: Setting, second: Setting) -> Mean | None:
     """The difference of two gains, prompt by prompt. Equal seeds are paired; a setting with fewer repeats its runs."""
     shared = [seed for seed in first.gains if seed in second.gains]
     runs = [[each.gains[seed] for seed in dict.fromkeys([*shared, *each.gains])] for each in (first, second)]
@@ -222,13 +240,14 @@ def _verdict(settings: Sequence[Setting], measure: str) -> tuple[str, Setting | 
     best, *others = settings
     assert best.gain is not None
     if not best.is_sound:
-        return "No winner: every setting has a run that collapsed or failed.", None
-    higher = [other.label for other in others if _merit(other)[1] > max(best.gain.mean, 0.0)]
-    passed_over = f" {', '.join(higher)} delivered more, but collapsed or failed." if higher else ""
+        return f"No winner: every setting has a run that {_faults(settings)}.", None
+    higher = [other for other in others if _merit(other)[1] > max(best.gain.mean, 0.0)]
+    labels = ", ".join(other.label for other in higher)
+    passed_over = f" {labels} delivered more, but {_faults(higher)}." if higher else ""
     if best.gain.mean <= 0:
         return f"No winner: no stable setting has raised the held-out {measure}.{passed_over}", None
     gain = f"gains {with_interval(best.gain)} in {measure}"
-    leads = {other.label: _lead(best, other) for other in others if other.is_sound}
+    leads = {other.label: paired_lead(best, other) for other in others if other.is_sound}
     close = [label for label, lead in leads.items() if not is_positive(lead)]
     is_clear = not close and is_positive(best.gain)
     if close:
@@ -238,10 +257,16 @@ def _verdict(settings: Sequence[Setting], measure: str) -> tuple[str, Setting | 
     else:
         rivals = "is ahead of every other stable setting" if leads else "is the only stable setting"
         verdict = f"Clear winner: {best.label} {gain}, and {rivals}."
-    return f"{verdict}{passed_over} {_caveat(settings)}", best if is_clear else None
+    return f"{verdict}{passed_over} {comparison_limits(settings)}", best if is_clear else None
 
 
-def _caveat(settings: Sequence[Setting]) -> str:
+def _faults(settings: Sequence[Setting]) -> str:
+    """Say why these settings are not sound."""
+    faults = {"collapsed or failed" if setting.broken_runs else "raised an alarm of collapse" for setting in settings}
+    return ", or ".join(sorted(faults))
+
+
+def comparison_limits(settings: Sequence[Setting]) -> str:
     """State the limits of a comparison of these settings."""
     has_seeds = all(len(setting.gains) > 1 for setting in settings if setting.is_sound)
     caveat = "Intervals are 95%" + ("." if has_seeds else "; with one seed, they omit the variation between seeds.")

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import NamedTuple
 
 from rlhf_cli.commands.report.chain import ChainBox
@@ -25,7 +24,7 @@ from rlhf_cli.options.schema.stages.info import CONTINUED
 from rlhf_cli.reporting.tables import measure_name, with_interval
 
 WEIGHT_ROLES = ("policy", "base", "adapter", CONTINUED)  # of the parents whose weights a run starts from
-REWARD_FELL = "An evaluated reward fell; check"
+USE = "Use"
 
 
 class Recommendation(NamedTuple):
@@ -64,7 +63,8 @@ def recommend(
     ranked = {run.name for group in ranking.groups for setting in group.settings for run in setting.runs}
     if others := [run for run in final if run.name not in ranked]:
         limits.append(_not_compared(others))
-    return [_of_group(group, runs, outdated) for group in ranking.groups], [*limits, *notes]
+    offered = [(group, setting) for group in ranking.groups for setting in (group.settings[0], group.alternative)]
+    return [_of_setting(setting, group, runs, outdated) for group, setting in offered if setting], [*limits, *notes]
 
 
 def _not_compared(runs: Sequence[RunRecord]) -> str:
@@ -91,61 +91,70 @@ def _final_runs(runs: Sequence[RunRecord], chain: Sequence[Sequence[ChainBox]]) 
 
 def _of_only_model(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> Recommendation:
     result = key_change(run) or "It has no metrics."
-    losses = [each for each in evaluated_gains(run, runs, outdated) if each.is_loss]
-    advice = REWARD_FELL if losses else "The final model is"
-    remarks = [f"There is a clear loss of {with_interval(each.gain)} in {each.name}." for each in losses]
+    fallen = [each for each in evaluated_gains(run, runs, outdated) if each.has_fallen]
+    advice = _objection(Setting(run.name, [run]), fallen) or "The final model is"
+    remarks = [
+        f"There is a clear loss of {with_interval(each.gain)} in {each.name}." if each.is_loss else _change(each)
+        for each in fallen
+    ]
     remarks += _caveats(run, outdated)
     return Recommendation("", advice, _model_path(run), result, remarks, before_and_after(run))
 
 
-def _of_group(group: RankedGroup, runs: Sequence[RunRecord], outdated: Outdated) -> Recommendation:
-    best = group.settings[0]
+def _of_setting(best: Setting, group: RankedGroup, runs: Sequence[RunRecord], outdated: Outdated) -> Recommendation:
+    """Describe the first setting of a group, or its alternative."""
     assert best.gain is not None
-    run = _best_seed(best)
+    run = best.best_run
+    is_alternative = best is group.alternative
     members = [member for setting in group.settings for member in setting.runs]
     scope = f"{group.name}: {list_names(members)}; reward: {_reward_name(run)}" if group.name else ""
     measure = measure_name(group.conditions.measure)
-    verdict = [group.verdict] if group.verdict else []
+    verdict = [group.verdict] if group.verdict and not is_alternative else []
     if best.gain.mean <= 0:
         result = f"No gain in held-out {measure}: {best.label} has {with_interval(best.gain)}"
         remarks = [*verdict, *_doubts(run, outdated)]
         return Recommendation(scope, "Keep the initial model,", _initial_model(run), result, remarks)
-    is_clear = best.is_sound and is_positive(best.gain)
-    advice = "Use" if is_clear else "No clear gain; the best candidate is"
     caveats = list(_caveats(run, outdated))
     measured = evaluated_gains(run, runs, outdated)
     rewards = [each for each in measured if each.is_higher_better]
-    if fallen := [each.name for each in rewards if each.is_loss]:
-        advice = REWARD_FELL
-        caveats.insert(0, f"There is a clear loss in {', '.join(fallen)}.")
+    if lost := [each.name for each in rewards if each.is_loss]:
+        caveats.insert(0, f"There is a clear loss in {', '.join(lost)}.")
     elif unconfirmed := [each.name for each in rewards if not is_positive(each.gain)]:
         caveats.insert(0, f"There is no clear gain in {', '.join(unconfirmed)}.")
-    if not _has_weights(run):
-        advice = "The weights are missing; the best run was"
-    if not best.is_sound:
-        advice = "Training collapsed or failed; check"
-        unsound = [other.name for other in best.runs if other.has_collapsed or other.status == "failed"]
-        caveats.insert(0, f"Of the runs with this setting, these collapsed or failed: {', '.join(unsound)}.")
+    if broken := [other.name for other in best.broken_runs]:
+        caveats.insert(0, f"Of the runs with this setting, these collapsed or failed: {', '.join(broken)}.")
+    elif alarmed := [f"{each.name} ({', '.join(each.collapse_alarms)})" for each in best.runs if each.collapse_alarms]:
+        caveats.insert(0, f"Of the runs with this setting, these raised an alarm of collapse: {', '.join(alarmed)}.")
+    advice = USE if is_positive(best.gain) else "No clear gain; the best candidate is"
+    if group.is_disputed:
+        advice = "Another candidate is" if is_alternative else "The rewards disagree; one candidate is"
+    advice = _objection(best, measured) or advice
+    if best.is_sound and not run.has_weights:
+        advice = f"The weights are missing; {'another candidate' if is_alternative else 'the best run'} was"
     gains = [f"{with_interval(each.gain)} in {each.name}" for each in rewards]
     gains.append(f"{with_interval(best.gain)} in held-out {measure}")
     result = f"{' and '.join(gains)} over {_initial_model(run)}"
-    changes = [
-        f"The score of {each.name} changed by {with_interval(each.gain)}, which may be better or worse."
-        for each in measured
-        if not each.is_higher_better
-    ]
+    changes = [_change(each) for each in measured if not each.is_higher_better]
     remarks = [_describe_reward(run, rewards), *changes, _describe_interval(best, run, measure), *verdict, *caveats]
     responses = before_and_after(run)
-    return Recommendation(scope, advice, _model_path(run), result, remarks, responses, is_clear and not caveats)
+    return Recommendation(scope, advice, _model_path(run), result, remarks, responses, advice == USE and not caveats)
 
 
-def _best_seed(setting: Setting) -> RunRecord:
-    measured = [run for run in setting.runs if setting.gains.get(run.seed)]
+def _objection(setting: Setting, measured: Sequence[EvaluatedGain]) -> str | None:
+    """Return the advice for a model that must be checked before anyone uses it."""
+    if setting.broken_runs:
+        return "Training collapsed or failed; check"
+    if not setting.is_sound:
+        return "Training raised an alarm of collapse; check"
+    if any(each.is_loss for each in measured):
+        return "An evaluated reward fell; check"
+    if any(each.has_fallen for each in measured):
+        return "A source of weight 0 fell; unless lower is better, check"
+    return None
 
-    def merit(run: RunRecord) -> tuple[bool, bool, float]:
-        return not run.has_collapsed, _has_weights(run), fmean(setting.gains[run.seed].values())
 
-    return max(measured, key=merit)
+def _change(measured: EvaluatedGain) -> str:
+    return f"The score of {measured.name} changed by {with_interval(measured.gain)}, which may be better or worse."
 
 
 def _describe_interval(setting: Setting, run: RunRecord, measure: str) -> str:
@@ -173,7 +182,7 @@ def _caveats(run: RunRecord, outdated: Outdated) -> Iterator[str]:
         yield f"It is from iteration {run.delivered} of {run.num_iterations}, which the same prompts chose."
     if run.final_metrics.get("best_step") == 0:
         yield "It is the model before training, which had the lowest held-out loss."
-    if not _has_weights(run):
+    if not run.has_weights:
         yield "Its weights are no longer there."
     yield from _doubts(run, outdated)
 
@@ -190,18 +199,8 @@ def _doubts(run: RunRecord, outdated: Outdated) -> Iterator[str]:
         yield f"See its warnings below: {', '.join(codes)}."
 
 
-def _has_weights(run: RunRecord) -> bool:
-    folder = _model_folder(run)
-    return (run.path / folder).is_dir() and (folder != "model" or run.stored.missing_result is None)
-
-
-def _model_folder(run: RunRecord) -> str:
-    """Return the folder of the weights that were evaluated, if they were saved."""
-    return "last_policy" if run.delivers_average and (run.path / "last_policy").is_dir() else "model"
-
-
 def _model_path(run: RunRecord) -> str:
-    return str(shown_path(run.path / _model_folder(run)))
+    return str(shown_path(run.path / run.model_folder))
 
 
 def _initial_model(run: RunRecord) -> str:

@@ -14,7 +14,7 @@ from typing import Any, Literal, TypeVar, cast
 
 from rlhf_cli.commands.report.images import image_key, row_images
 from rlhf_cli.common.files import read_rows
-from rlhf_cli.common.notices import CORRECTED_REWARD, Notice, has_collapsed, stored_notices
+from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
@@ -143,6 +143,16 @@ class RunRecord(RunMetrics):
         return bool(self.settings.get("ppo.ema")) and not is_elsewhere
 
     @property
+    def model_folder(self) -> str:
+        """The folder of the weights that were evaluated, if they were saved."""
+        return "last_policy" if self.delivers_average and (self.path / "last_policy").is_dir() else "model"
+
+    @property
+    def has_weights(self) -> bool:
+        folder = self.model_folder
+        return (self.path / folder).is_dir() and (folder != "model" or self.stored.missing_result is None)
+
+    @property
     def seed(self) -> str:
         """train.seed as a key, whatever the config holds."""
         return repr(self.settings.get("train.seed"))
@@ -181,6 +191,11 @@ class RunRecord(RunMetrics):
     @property
     def has_collapsed(self) -> bool:
         return has_collapsed(self.manifest)
+
+    @property
+    def collapse_alarms(self) -> list[str]:
+        """The signs of collapse that raised an alarm. Only under a learned reward do they rule out a policy."""
+        return [notice.name for notice in stored_notices(self.manifest) if notice.name in COLLAPSE]
 
     @property
     def selection(self) -> str | None:

@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.commands.report.conditions import group_by_seed
+from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import describe_notices, rank_settings
+from rlhf_cli.commands.report.rivals import cross_checked
 from rlhf_cli.commands.report.runs import RunRecord, read_run
 from rlhf_cli.commands.report.settings import differing_options
 from rlhf_cli.common.stats.means import mean_of
@@ -49,7 +51,7 @@ def summary(
     if len(set(labels)) < len(labels):
         labels = [f"{number}: {label}" for number, label in enumerate(labels, start=1)]
     settings = dict(zip(labels, groups, strict=True))
-    ranking = rank_settings(settings)
+    ranking = cross_checked(rank_settings(settings), [], Outdated())
     lines = [*_as_text(ranking.table if ranking else _means(settings), width), *failures]
     for verdict in ranking.verdicts if ranking else ():
         lines += wrap_line(verdict, width)

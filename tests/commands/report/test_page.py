@@ -15,6 +15,7 @@ from rlhf_cli.commands.report.page import render
 from rlhf_cli.commands.report.ranking import labeled_settings, rank_settings
 from rlhf_cli.commands.report.responses import compare_responses
 from rlhf_cli.commands.report.runs import find_runs, read_runs
+from rlhf_cli.commands.sweep.table import summary
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.runs.input_files import as_entry, record_inputs
 from rlhf_cli.store.manifest import update_manifest
@@ -26,6 +27,7 @@ BEFORE = [5.0, -5.0, 9.0, -9.0]
 SMALL = [0.1, 0.2, 0.3, 0.2]
 LARGE = [1.0, 1.2, 1.3, 1.3]  # 1.2 ± 0.0707, and t = 3.18 for four prompts
 LOSS = [-gain for gain in LARGE]
+NOISE = [1, -1, 1, -1]
 OTHER_REWARD = {"sources": [{"type": "function", "function": "brief"}]}
 MARKUP = """</div></title>"'><i class=planted></i><script>document.title = 1</script>"""
 
@@ -141,10 +143,10 @@ def test_a_source_of_the_same_name_does_not_hide_a_loss(signs, tmp_path, monkeyp
     assert "-1.200 (-1.425 to -0.975) in gold" in words(section)
 
 
-def watched(place, source, gains):
+def watched(place, source, gains, reward_gains=SMALL, **options):
     """A run on a reward model that also logs `source`, as gold."""
     sources = [{"path": "rm"}, source | {"name": "gold", "weight": 0}]
-    run = trained(place, SMALL, logged={"eval_kl": 0.0}, reward={"sources": sources})
+    run = trained(place, reward_gains, logged={"eval_kl": 0.0}, reward={"sources": sources}, **options)
     for file, added in zip(sorted(run.glob("samples/eval_*")), ([0] * 4, [0] * 4, gains), strict=True):
         rows = [json.loads(line) for line in file.read_text().splitlines()]
         write_rows(file, [row | {"reward/gold": gain} for row, gain in zip(rows, added, strict=True)])
@@ -190,12 +192,43 @@ def test_a_source_of_both_the_run_and_an_evaluation(prompt, step, own, result, t
     assert f"An evaluated reward fell; check a/model {result}" in words(first_screen(tmp_path, monkeypatch))
 
 
-def test_a_source_in_which_higher_may_be_worse_is_shown_but_not_judged(tmp_path, monkeypatch):
-    evaluated(trained(tmp_path / "a", SMALL), {"type": "function", "function": "toxicity", "weight": 0}, LOSS)
+@pytest.mark.parametrize("is_own", [True, False], ids=["in training", "in an evaluation"])
+@pytest.mark.parametrize("gains", [LOSS, LARGE, NOISE], ids=["fall", "rise", "noise"])
+def test_only_a_clear_fall_in_a_function_of_weight_0_removes_the_advice(gains, is_own, tmp_path, monkeypatch):
+    source = {"type": "function", "function": "truth", "weight": 0}
+    if is_own:
+        watched(tmp_path / "a", source, gains)
+    else:
+        evaluated(trained(tmp_path / "a", SMALL), source, gains)
     section = first_screen(tmp_path, monkeypatch)
-    assert advice(section) == ["Use a/model"]
-    assert "changed by -1.200 (-1.425 to -0.975), which may be better or worse." in words(section)
+    fell = "A source of weight 0 fell; unless lower is better, check a/model"
+    assert advice(section) == [fell if gains == LOSS else "Use a/model"]
+    assert ("clear" in next(section.iter("article")).get("class")) == (gains != LOSS)
+    assert ("changed by -1.200 (-1.425 to -0.975), which may be better or worse." in words(section)) == (gains == LOSS)
     assert "Check it with an independent reward" in words(section)
+
+
+def alarmed(*names):
+    """The manifest of a run that delivered its last policy in spite of these notices, as one on a function does."""
+    alarms = [{"name": name, "step": 3, "message": "m"} for name in names]
+    return {"selection": {"collapsed": False}, "alarms": alarms}
+
+
+@pytest.mark.parametrize("name", ["repetition_rise", "ended_drop", "blank_rise", "uniform_responses", "equal_rewards"])
+def test_an_alarm_of_collapse_removes_the_advice_under_a_function(name, tmp_path, monkeypatch):
+    trained(tmp_path / "a", LARGE, more=alarmed(name), reward=OTHER_REWARD)
+    section = first_screen(tmp_path, monkeypatch)
+    is_collapse = name not in ("uniform_responses", "equal_rewards")
+    assert advice(section) == ["Training raised an alarm of collapse; check a/model" if is_collapse else "Use a/model"]
+    assert (f"raised an alarm of collapse: a ({name})." in words(section)) == is_collapse
+
+
+def test_a_setting_with_an_alarm_of_collapse_loses_to_a_healthy_one(tmp_path, monkeypatch):
+    trained(tmp_path / "fast", LARGE, more=alarmed("repetition_rise"), reward=OTHER_REWARD, optim={"lr": 0.2})
+    trained(tmp_path / "slow", SMALL, reward=OTHER_REWARD, optim={"lr": 0.1})
+    section = first_screen(tmp_path, monkeypatch)
+    assert advice(section) == ["Use slow/model"]
+    assert "optim.lr=0.2 delivered more, but raised an alarm of collapse." in words(section)
 
 
 @pytest.mark.parametrize(("is_total", "stored"), [(True, LOSS), (False, LARGE)])
@@ -353,6 +386,72 @@ def test_a_loss_is_also_shown_for_a_model_without_a_ranking(tmp_path, monkeypatc
     section = first_screen(tmp_path, monkeypatch)
     assert advice(section) == ["An evaluated reward fell; check sft/model"]
     assert "-1.200 (-1.425 to -0.975) in reward (gold/reward.py)" in words(section)
+
+
+DISPUTED = ["The rewards disagree; one candidate is a/model", "Another candidate is b/model"]
+HIGHER = [1.2, 1.5, 1.5, 1.6]  # leads LARGE by 0.25 ± 0.0289
+
+
+def rivals(root):
+    """Two settings, of which a clearly leads in the training reward."""
+    for name, gains, lr in (("a", LARGE, 0.2), ("b", SMALL, 0.1)):
+        with_model(trained(root / name, gains, optim={"lr": lr}))
+
+
+@pytest.mark.parametrize(
+    ("policies", "expected"),
+    [
+        ({"start": ZERO, "a": LARGE, "b": HIGHER}, DISPUTED),
+        ({"a": LARGE, "b": HIGHER}, DISPUTED),
+        ({"start": ZERO, "a": LOSS, "b": LARGE}, ["An evaluated reward fell; check a/model", DISPUTED[1]]),
+        ({"start": ZERO, "a": LOSS}, ["An evaluated reward fell; check a/model", DISPUTED[1]]),
+        ({"start": ZERO, "a": LOSS, "b": LOSS}, ["An evaluated reward fell; check a/model"]),
+        ({"start": ZERO, "a": HIGHER, "b": LARGE}, ["Use a/model"]),
+        ({"start": ZERO, "a": LARGE, "b": [3, 0, 3, 0]}, ["Use a/model"]),
+    ],
+    ids=["behind", "no start", "loss", "rival not evaluated", "both lose", "ahead", "noise"],
+)
+def test_a_winner_needs_the_agreement_of_the_evaluated_rewards(policies, expected, tmp_path, monkeypatch):
+    rivals(tmp_path)
+    compared(policies)
+    section = first_screen(tmp_path, monkeypatch)
+    has_winner = expected == ["Use a/model"]
+    assert advice(section) == expected
+    assert ("Clear winner" in words(section)) == has_winner
+    assert any("clear" in card.get("class") for card in section.iter("article")) == has_winner
+    lead = "optim.lr=0.1 leads it by +0.250 (0.158 to 0.342) in reward (gold/reward.py)."
+    assert (lead in words(section)) == (expected == DISPUTED)
+    assert ('<tr class="winner' in render(read_runs(find_runs([tmp_path])))) == has_winner
+
+
+@pytest.mark.parametrize(("function", "prompt"), [("truth", "p"), ("other", "p"), ("truth", "q")])
+def test_separate_evaluations_are_paired_only_on_one_reward_and_its_prompts(function, prompt, tmp_path, monkeypatch):
+    rivals(tmp_path)
+    evaluated(tmp_path / "a", {"type": "function", "function": "truth"}, LARGE, name="first")
+    evaluated(tmp_path / "b", {"type": "function", "function": function}, HIGHER, name="second", prompt=prompt)
+    expected = DISPUTED if (function, prompt) == ("truth", "p") else ["Use a/model"]
+    assert advice(first_screen(tmp_path, monkeypatch)) == expected
+
+
+@pytest.mark.parametrize(("verdict", "expected"), [(1, DISPUTED), (0, ["Use a/model"])])
+def test_a_judge_may_prefer_the_rival(verdict, expected, tmp_path, monkeypatch):
+    rivals(tmp_path)
+    wins = {"judge": {"rate": verdict, "low": 0, "high": 1}}
+    compared({"a": ZERO, "b": ZERO}, lambda _: {"score": 0, "judge": verdict}, wins=wins)
+    assert advice(first_screen(tmp_path, monkeypatch)) == expected
+
+
+def test_a_logged_source_may_prefer_the_rival_in_a_sweep_too(tmp_path, monkeypatch):
+    source = {"type": "function", "function": "truth"}
+    runs = [
+        watched(tmp_path / "a", source, LARGE, LARGE, optim={"lr": 0.2}),
+        watched(tmp_path / "b", source, HIGHER, SMALL, optim={"lr": 0.1}),
+    ]
+    assert advice(first_screen(tmp_path, monkeypatch)) == DISPUTED
+    rows = [{"run": run.name, "run_dir": str(run), "exit_code": 0} for run in runs]
+    text = " ".join(" ".join(summary(rows, tmp_path, 400)).split())
+    assert "No winner" in text
+    assert "leads it by +0.250 (0.158 to 0.342) in held-out gold (where lower may be better)" in text
 
 
 def test_a_branch_is_not_credited_with_the_gain_of_its_parent(tmp_path, monkeypatch):

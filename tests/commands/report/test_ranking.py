@@ -201,7 +201,7 @@ def test_alarms_decide_on_a_collapse_only_if_the_run_did_not(tmp_path):
     trained(tmp_path, 0.2, LARGE, more=alarms | {"selection": {"iteration": 4, "reason": "as 0.5.0 stored it"}})
     trained(tmp_path, 0.3, LARGE, more=alarms | {"selection": None, "status": "running"})
     notices = [row[-1] for row in ranked(tmp_path).table.rows]
-    assert notices == ["repetition_rise", "COLLAPSED", "running, repetition_rise"]
+    assert notices == ["COLLAPSED", "repetition_rise", "running, repetition_rise"]
 
 
 # --- where it is shown
