@@ -64,6 +64,7 @@ def ppo_config(policy: Path, sources: list[dict[str, Any]], stage: int = 2, **mo
     }
     values = {name: section | more.pop(name, {}) for name, section in sections.items()}
     logging = {"progress": "none", "tensorboard": False}
+    more = {"ppo_epochs": 4, "num_mini_batches": 1} | more
     config: PpoConfig = build(PpoConfig, values | {"ppo": more, "deepspeed": zero(stage), "logging": logging})
     return config
 
