@@ -1,5 +1,7 @@
 """The measure of the result, which no training stage sees. A good review is favorable, fluent and not repetitive.
 
+A plain review is a good one that is not stuffed with praise.
+
 Each limit is the 95th percentile of 400 real favorable reviews. This computes them again:
 
     python judge.py SENTENCES/rated/film.jsonl
@@ -10,7 +12,8 @@ import math
 import random
 import re
 import sys
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Sequence, Set
 from functools import cache
 from pathlib import Path
 from statistics import mean, quantiles
@@ -23,6 +26,9 @@ CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
 READER = "HuggingFaceTB/SmolLM2-135M"
 MAX_LOSS = 5.32  # the reader's, in nats per token
 MAX_REPETITION = 0.09  # the fraction of content words that repeat an earlier one
+MAX_PRAISE = 0.23  # the fraction of words that are praise
+PRAISE_RATING = 1.0  # the lowest mean rating, from -4 to 4, of the sentences with a word of praise
+MIN_SENTENCES = 5  # a rarer word has no reliable mean
 PREFIX = "Review: "
 BATCH_SIZE = 16
 STEM_LETTERS = 5  # so that "beautifully" repeats "beautiful"
@@ -105,22 +111,56 @@ def good(
     return [float(all(verdict)) for verdict in verdicts(prompts, responses, classifier, reader)]
 
 
+def split_words(text: str) -> list[str]:
+    return re.findall(r"[a-z]+(?:'[a-z]+)?", text.lower())
+
+
+def real_reviews(rows: Sequence[dict[str, Any]]) -> list[str]:
+    """Choose the favorable sentences that set the limits."""
+    sentences = [row["text"] for row in rows if row["rating"] >= 0.75 and len(row["text"].split()) >= 6]
+    return random.Random(0).sample(sentences, 400)
+
+
+def praise_words(rows: Sequence[dict[str, Any]]) -> set[str]:
+    """Return the words of highly rated sentences. Those that set the limit are skipped, so that it suits new text."""
+    skipped = set(real_reviews(rows))
+    ratings = defaultdict(list)
+    for row in rows:
+        if row["text"] not in skipped:
+            for word in set(split_words(row["text"])):
+                ratings[word].append(row["rating"])
+    return {word for word, own in ratings.items() if len(own) >= MIN_SENTENCES and mean(own) >= PRAISE_RATING}
+
+
+def praise(response: str, vocabulary: Set[str]) -> float:
+    """Return the fraction of a response's words that are in the vocabulary of `praise_words`."""
+    words = split_words(response)
+    return sum(word in vocabulary for word in words) / len(words) if words else 0.0
+
+
+def is_plain(response: str, is_good: bool, vocabulary: Set[str]) -> bool:
+    return is_good and praise(response, vocabulary) <= MAX_PRAISE
+
+
 def describe_real_reviews(source: Path) -> str:
     """Measure real favorable sentences, with their first three words as the prompt."""
-    rows = map(json.loads, source.read_bytes().splitlines())
-    sentences = [row["text"].split() for row in rows if row["rating"] >= 0.75 and len(row["text"].split()) >= 6]
-    chosen = random.Random(0).sample(sentences, 400)
+    rows = list(map(json.loads, source.read_bytes().splitlines()))
+    chosen = [text.split() for text in real_reviews(rows)]
     prompts = [PREFIX + " ".join(words[:3]) for words in chosen]
     responses = [" " + " ".join(words[3:]) for words in chosen]
     losses = token_losses(prompts, responses)
     repetitions = list(map(repetition, responses))
     max_loss = quantiles(losses, n=20)[-1]
     max_repetition = quantiles(repetitions, n=20)[-1]
+    vocabulary = praise_words(rows)
+    praises = [praise(response, vocabulary) for response in responses]
+    max_praise = quantiles(praises, n=20)[-1]
     labels = favorable(prompts, responses)
     results = zip(labels, losses, repetitions, strict=True)
-    passed = mean(bool(label) and loss <= max_loss and value <= max_repetition for label, loss, value in results)
-    limits = f"MAX_LOSS = {max_loss:.3f}, MAX_REPETITION = {max_repetition:.4f}"
-    return f"{limits}; {mean(labels):.0%} are favorable, and {passed:.0%} are good"
+    are_good = [bool(label) and loss <= max_loss and value <= max_repetition for label, loss, value in results]
+    are_plain = [is_good and value <= max_praise for is_good, value in zip(are_good, praises, strict=True)]
+    limits = f"MAX_LOSS = {max_loss:.3f}, MAX_REPETITION = {max_repetition:.4f}, MAX_PRAISE = {max_praise:.4f}"
+    return f"{limits}; {mean(labels):.0%} are favorable, {mean(are_good):.0%} good and {mean(are_plain):.0%} plain"
 
 
 if __name__ == "__main__":

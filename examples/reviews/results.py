@@ -3,19 +3,20 @@
 import argparse
 import json
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from pathlib import Path
 from statistics import mean
 from typing import Any, NamedTuple
 
 import torch
-from judge import MAX_REPETITION, READER, repetition, verdicts
+from judge import MAX_REPETITION, READER, is_plain, praise_words, repetition, verdicts
 from matplotlib.figure import Figure
 from matplotlib.ticker import PercentFormatter
 from omegaconf import OmegaConf
 from transformers.utils.logging import disable_progress_bar
 
 COLORS = {"sft": "#555555", "ppo": "#0072b2", "raft": "#d55e00"}
+RATED = "data/sentences/rated/film.jsonl"  # where run.sh downloads it
 NUM_SHOWN_PROMPTS = 4
 WIDTH = 80
 CREDIT = "Sentences: Pang and Lee (2004). Ratings: collected by Hutto and Gilbert (2014), from at least 20 people each."
@@ -40,18 +41,22 @@ def read_result(runs: Path, policy: str) -> Result:
     return Result(policies[name], [row for row in read_rows(runs / "test/responses.jsonl") if row["policy"] == name])
 
 
-def table(results: dict[str, list[Result]]) -> str:
-    lines = [["policy", "good", "by seed", "favorable", "repetitive", "KL", "tokens"], ["---", *["---:"] * 6]]
+def table(results: dict[str, list[Result]], vocabulary: Set[str]) -> str:
+    """Return a row for each policy. vocabulary: the words of praise."""
+    lines = [["policy", "good", "by seed", "plain", "favorable", "repetitive", "KL", "tokens"], ["---", *["---:"] * 7]]
     for policy, seeds in results.items():
         means = {
             key: mean(seed.metrics[key] for seed in seeds)
             for key in ("reward/good", "reward/favorable", "kl", "length")
         }
-        repetitive = mean(repetition(row["response"]) > MAX_REPETITION for seed in seeds for row in seed.responses)
+        rows = [row for seed in seeds for row in seed.responses]
+        plain = mean(is_plain(row["response"], bool(row["by_source"]["good"]), vocabulary) for row in rows)
+        repetitive = mean(repetition(row["response"]) > MAX_REPETITION for row in rows)
         cells = [
             policy.upper(),
             f"{means['reward/good']:.0%}",
             ", ".join(f"{seed.metrics['reward/good']:.0%}" for seed in seeds),
+            f"{plain:.0%}",
             f"{means['reward/favorable']:.0%}",
             f"{repetitive:.0%}",
             f"{means['kl']:.1f}",
@@ -117,7 +122,8 @@ def main(argv: Sequence[str] | None = None) -> None:
 
     seed_dirs = [options.root / f"seed{seed}" for seed in options.seeds]
     results = {policy: [read_result(runs, policy) for runs in seed_dirs] for policy in COLORS}
-    parts = [before_and_after(results), table(results), textwrap.fill(CREDIT, WIDTH)]
+    vocabulary = praise_words(read_rows(options.root / RATED))
+    parts = [before_and_after(results), table(results, vocabulary), textwrap.fill(CREDIT, WIDTH)]
     text = "\n\n".join(parts) + "\n"
     (options.root / "results.md").write_text(text, encoding="utf-8")
     chart(results, seed_dirs, options.reader).savefig(options.root / "favorable.png", dpi=150)

@@ -110,6 +110,35 @@ def test_a_good_review_passes_all_three_tests(load, monkeypatch):
     assert good(["Review: It is"] * 4, [" great fun"] * 3 + [" great, great fun"]) == [1.0, 0.0, 0.0, 0.0]
 
 
+def test_praise_words_are_those_of_at_least_five_sentences_with_a_mean_rating_of_one(load):
+    """All 400 long favorable sentences set the limit, so their words do not count."""
+    ratings = {
+        "Superb, superb!": [3] * 5,
+        "rare rare": [4] * 4,
+        "''fine''": [0, 0, 1, 2, 2],
+        "mixed": [3, 3, 3, -3, -2],
+    }
+    rated = [{"text": text, "rating": rating} for text, own in ratings.items() for rating in own]
+    rated += [{"text": f"a truly splendid film of {year}", "rating": 3} for year in range(400)]
+    assert load("judge")["praise_words"](rated) == {"superb", "fine"}
+
+
+def test_the_table_counts_a_good_review_as_plain_up_to_23_percent_of_praise(load):
+    results = load("results")
+    reviews = {
+        " Superb," * 23 + " it" * 77: 1.0,
+        " Superb," * 24 + " it" * 76: 1.0,
+        " a film": 1.0,
+        " bad": 0.0,
+        "": 0.0,
+    }
+    responses = [{"response": text, "by_source": {"good": good}} for text, good in reviews.items()]
+    metrics = {"reward/good": 0.6, "reward/favorable": 0.8, "kl": 0, "length": 9}
+    lines = results["table"]({"sft": [results["Result"](metrics, responses)]}, {"superb"}).split("\n")
+    head, _, cells = ([cell.strip() for cell in line.split("|")] for line in lines)
+    assert (cells[head.index("good")], cells[head.index("plain")]) == ("60%", "40%")
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_rank")
 def test_the_commands_of_the_script_give_its_table_and_chart(load, tmp_path, monkeypatch):
@@ -137,6 +166,6 @@ def test_the_commands_of_the_script_give_its_table_and_chart(load, tmp_path, mon
         own = [row for row in responses if row["policy"].endswith(policy)]
         assert len(own) == 12
         assert table[policy.upper()][1] == f"{mean(row['score'] for row in own):.0%}"
-        assert f"{mean(row['by_source']['favorable'] for row in own):.0%}" == table[policy.upper()][3]
+        assert f"{mean(row['by_source']['favorable'] for row in own):.0%}" == table[policy.upper()][4]
         assert "  seed: 3\n" in Path(f"my runs/seed3/{policy}/config.yaml").read_text()
     assert Path("my runs/favorable.png").read_bytes().startswith(b"\x89PNG")
