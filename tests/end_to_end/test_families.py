@@ -120,7 +120,7 @@ def test_rm(runs: FamilyRuns) -> None:
 
 
 def test_dpo(runs: FamilyRuns) -> None:
-    run_dir = runs.run("dpo", "dpo", "optim.lr=auto")  # the default, which depends on the hidden size
+    run_dir = runs.run("dpo", "dpo", "optim.lr=auto", "dpo.sft_coef=0")
     model = runs.load()
     expected = sum(runs.logprobs(model, prompt, rejected).sum().item() for prompt, _, rejected in ROWS) / len(ROWS)
     assert logged(run_dir, "loss")[0] == pytest.approx(math.log(2), abs=1e-5)
