@@ -104,3 +104,17 @@ def test_a_checkpoint_becomes_a_model_with_all_its_tensors(name):
     saved = [tensor.flatten() for tensor in weights(checkpoint / "model").values()]
     assert trained
     assert [key for key, tensor in trained.items() if not any(tensor.equal(other) for other in saved)] == []
+
+
+@pytest.mark.parametrize(("name", "target"), [("towers_lora", "fc1"), ("text_only_ppo", "model.layers.0.mlp.up_proj")])
+def test_only_a_new_run_is_rejected_for_targets_outside_the_language_model(name, target, capfd):
+    run_dir = Path("runs", name)
+    rewind(run_dir)
+    config = run_dir / "config.yaml"
+    config.write_text(config.read_text().replace("target_modules: all-linear", f"target_modules: [{target}]"))
+    command = [*COMMANDS[name], f"lora.target_modules=[{target}]"]
+
+    assert cli.main([*command, "--dry-run", "launch.num_processes=2", "train.micro_batch_size=2"]) == 0
+    assert "on GPUs of" in capfd.readouterr().out
+    assert cli.main(command) == 0
+    assert cli.main([*command, "run_dir=runs/new", "--dry-run"]) == 2

@@ -35,6 +35,7 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 
+from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.dense_mlps import dense_mlps
@@ -42,7 +43,7 @@ from rlhf_cli.models.heads.lm_head import logit_transform
 from rlhf_cli.models.layout.documents import why_no_documents
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.lora import adapter_size
-from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
+from rlhf_cli.models.lora.plan import ALL_LINEAR, expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.memory import block_sizes
 from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.memory.tower_sizes import tower_bytes
@@ -99,6 +100,11 @@ class TrainingMemory:
         # The config holds the attention implementation, and any other shell may have reset it to the automatic one.
         if shell is None or model.attn_implementation != "auto":
             shell = training_shell(config, model.attn_implementation)
+        try:
+            if lora.enabled:
+                plan_lora(shell, lora)
+        except ModelError:  # a resumed run has the layers of its checkpoint; `describe_adapter` rejects a new one
+            lora = replace(lora, target_modules=ALL_LINEAR)
         self.shell = shell
         self._config = config
         self._model = model

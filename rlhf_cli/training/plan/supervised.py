@@ -146,6 +146,7 @@ def plan_memory(config: SupervisedT, bundle: TokenizerBundle, data: Dataset, run
     def open_workload(has_gpu: bool) -> SupervisedWorkload:
         labels = data.labels or None if isinstance(data, PreparedComparisons) else None
         architecture = model_config(config, bundle, labels)
+        describe_lora(config, architecture)  # rejects wrong targets before the weights are loaded
         return SupervisedWorkload(config, data, architecture, run.ranks.world_size, has_gpu)
 
     return plan_run(config, run, open_workload)

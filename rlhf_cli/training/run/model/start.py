@@ -30,8 +30,10 @@ from rlhf_cli.models.lora.rounding import KeptChange, warn_of_lost_change
 from rlhf_cli.models.lora.stored import PREFIX, adapter_settings, adapter_shapes, changes_base
 from rlhf_cli.models.quantized import is_dequantizable
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
+from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.options.schema import LoadedModelConfig, LoraConfig, RlConfig, SupervisedConfig
 from rlhf_cli.store.artifacts import find_readable
+from rlhf_cli.store.layout import has_checkpoint
 
 
 class Start(NamedTuple):
@@ -173,6 +175,9 @@ def describe_adapter(
         stored = adapter_settings(Path(start.adapter))
         size = f"rank {stored.r}, alpha {stored.lora_alpha:g}" if hasattr(stored, "lora_alpha") else "size"
         return f"continues {start.adapter} with its own targets and {size}; of the lora options only dropout applies"
+    resumed = planned_command.get(PlannedCommand(resumed=Path(config.run_dir or "").expanduser())).resumed
+    if isinstance(base, PretrainedConfig) and resumed and has_checkpoint(resumed):
+        return "continues the adapter of its checkpoint"
     settings = config.lora
     model = meta_model(base) if isinstance(base, PretrainedConfig) else base
     plan = resumed_plan(model, settings, config.model.train_vision, start.trained)
