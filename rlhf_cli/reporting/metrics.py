@@ -88,6 +88,12 @@ def read_metrics(run_dir: Path) -> list[dict[str, Any]]:
     return list(map(upgrade_metrics, lines))
 
 
+def logged_without_evaluation(run_dir: Path, step: int) -> dict[str, Any]:
+    """Return the training metrics of a step; {} if it was not logged."""
+    lines = [line for line in read_metrics(run_dir) if line["step"] == step]
+    return {name: value for line in lines for name, value in line.items() if not name.startswith("eval_")}
+
+
 class MetricsLog:
     """Writes each logged step to metrics.jsonl and, as configured, to TensorBoard and the trackers. Rank 0 only.
 

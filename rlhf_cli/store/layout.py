@@ -24,6 +24,7 @@ ADAPTER_MARKS = ".adapters"  # in a run or checkpoint: see store/bases.py
 MODELS = (
     "model",
     "last_model",
+    "earlier_best_model",
     "critic",
     "last_policy",
     "best_policy",

@@ -27,7 +27,6 @@ from rlhf_cli.rollout.storage import Row
 from rlhf_cli.stages.raft.selection import OWN, Selection, row_builder, select, selection_of
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs
-from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl import scoring
 from rlhf_cli.training.rl.early_rewards import EarlyRewards
 from rlhf_cli.training.rl.engine_check import EngineCheck, EngineGap
@@ -35,7 +34,7 @@ from rlhf_cli.training.rl.generation import response_limits
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.passes import num_kl_samples
 from rlhf_cli.training.rl.samples import consecutive_groups, serialized_by_ranks
-from rlhf_cli.training.run.session import Run
+from rlhf_cli.training.run.data.reparse import count_data_changes
 
 PART = 256  # responses that are scored and stored together; see `_stored_parts`
 
@@ -59,7 +58,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
 
     if broadcast_object(store.begin() if run.ranks.is_main else None):
         rows = store.generated()
-        if not _has_changed_data(run) or store.has_same_prompts():
+        if not count_data_changes(run) or store.has_same_prompts():
             loop.clock.resumed = True
             run.say(f"iteration {number}: reusing the {len(rows)} responses in {store.finished}")
             loop.models.rewards.restore_stats(store.reward_stats())
@@ -108,7 +107,7 @@ def generate_ahead(
     if not broadcast_object(store.begin() if run.ranks.is_main else None):
         return _generate(loop, store, held_out=held_out)
     rows = from_main(store.written)
-    if rows.keys() != held_out.keys() or _has_changed_data(run):
+    if rows.keys() != held_out.keys() or count_data_changes(run):
         return dict(zip(held_out, loop.held_out.generate(), strict=True))
     return {key: storage.sample_of(job.prompt, rows[key]) for key, job in held_out.items()}
 
@@ -137,11 +136,6 @@ def _store_selection(
             ]
             store.finish(lines, held_out, loop.models.rewards.export_stats(), selection.gap)
     barrier()
-
-
-def _has_changed_data(run: Run) -> bool:
-    """Whether this run has continued on data that is now parsed differently. All ranks call it."""
-    return from_main(lambda: bool(read_manifest(run.run_dir).get("data_changes")))
 
 
 def _generate(

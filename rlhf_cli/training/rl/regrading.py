@@ -1,4 +1,4 @@
-"""Keep a resumed run from comparing scores that two versions of a reward source have given."""
+"""Keep a resumed run from comparing scores from two versions of a reward source, or of its prompts."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ from rlhf_cli.common.notices import CORRECTED_REWARD, notify
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.source_types import GRADING, regraded_types
-from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.reporting.metrics import logged_without_evaluation
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl.evaluation.delivery import EARLIER_BEST
 from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.data.reparse import count_data_changes
 from rlhf_cli.training.run.session import Run
 
 
 def forget_regraded_scores(state: RlState, checkpoint: Path | None, config: RlConfig, run: Run[RlConfig]) -> None:
-    """Treat a reward that is now computed differently like an edited one, and evaluate again. All ranks call it."""
+    """Treat a regraded reward and other prompts like an edited reward, and evaluate again. All ranks call it."""
+    num_data_changes = count_data_changes(run)
+    has_new_data = state.num_data_changes < num_data_changes
+    if has_new_data and any("row_number" in row for row in state.probe):
+        state.probe = []  # its images are those of the old rows
     is_evaluated = bool(state.evaluations) or state.best_step is None
     if is_evaluated and (state.halted or state.evaluated >= config.iterations.num_iterations):
         return  # nothing more is scored; the state keeps its versions, in case the run is extended
@@ -25,10 +30,18 @@ def forget_regraded_scores(state: RlState, checkpoint: Path | None, config: RlCo
     types = regraded_types(stored, [source.type for source in config.reward.sources])
     state.grading = dict(GRADING)
     run.update_manifest(grading=state.grading)
-    if not types:
+    causes = [f"sources of type {' and '.join(types)} score differently"] if types else []
+    if has_new_data:
+        causes.append("the data is parsed differently")
+        state.num_data_changes = num_data_changes
+        for name in ("eval_kl_per_token", "eval_divergence"):
+            state.first_eval.pop(name, None)
+        state.last_eval = {}
+        state.initial_tax_loss = None
+    if not causes:
         return
     step = state.num_scored_steps
-    message = f"from iteration {step + 1} on, sources of type {' and '.join(types)} score differently"
+    message = f"from iteration {step + 1} on, {', and '.join(causes)}"
     message += ". Earlier scores are not comparable, so the reward statistics and the best evaluation are reset"
     if state.best_step:
         state.earlier_best_step = state.best_step
@@ -49,6 +62,4 @@ def _request_evaluation(state: RlState, run_dir: Path) -> None:
     if state.iteration == 0:
         state.first_eval = {}
     elif state.line is None:  # the loop replaces the logged line, so that each iteration has one
-        lines = from_main(lambda: [line for line in read_metrics(run_dir) if line["step"] == state.iteration])
-        kept = {name: value for line in lines for name, value in line.items() if not name.startswith("eval_")}
-        state.line = kept or None
+        state.line = from_main(lambda: logged_without_evaluation(run_dir, state.iteration)) or None

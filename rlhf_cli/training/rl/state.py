@@ -31,7 +31,7 @@ class RlState:
         first_eval, last_eval, best_eval, sound_eval: The metrics of these evaluations.
         best_step: The iteration of the best evaluation, whose weights are kept.
         sound_step: The iteration of the last eligible evaluation, whose weights are kept too.
-        earlier_best_step: The best one before the reward was regraded, whose weights are kept but do not compete.
+        earlier_best_step: The best one before the reward or the data changed; its weights are kept but do not compete.
         training_baseline, eval_baseline: The signs of collapse in the first iteration and the first evaluation.
         needs_evaluation: The last iteration has raised a new alarm, or has moved the KL far enough.
         evaluated_kl: The KL in training when that last happened, less its standard error.
@@ -41,7 +41,7 @@ class RlState:
         task_moments: The statistics of all training scores so far, for each weighted source with a `where`.
         probe: A few responses on which the policy's movement is measured; see training/rl/evaluation/movement.py.
         first_probe, best_probe, sound_probe: Their log-probabilities under the initial policy and the two kept ones.
-        num_code_changes: How many of the manifest's `code_changes` precede this state.
+        num_code_changes, num_data_changes: How many of these entries of the manifest precede this state.
         evaluations: The results by prompt of every evaluation.
         moments, eval_moments: The statistics of running normalization, in training and from the first evaluation.
         tax_baseline: See training/supervised/tax.py.
@@ -82,6 +82,7 @@ class RlState:
     best_probe: list[float] = field(default_factory=list)
     sound_probe: list[float] = field(default_factory=list)
     num_code_changes: int = 0
+    num_data_changes: int = 0
     evaluations: list[Evaluation] = field(default_factory=list)
     moments: dict[str, Any] | None = None
     eval_moments: dict[str, Any] | None = None

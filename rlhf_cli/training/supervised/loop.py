@@ -164,7 +164,8 @@ class LoopState:
         unevaluated: The metrics line of the last step, if a stop request came before its evaluation was done.
         first_probe: `Objective.probe` before the first step.
         best_probe: `Objective.probe` of the best weights.
-        num_code_changes: How many of the manifest's `code_changes` precede this state.
+        earlier_best_step: The best one before the data changed, whose weights are kept but do not compete.
+        num_code_changes, num_data_changes: How many of these entries of the manifest precede this state.
         tax_baseline: See training/supervised/tax.py.
     """
 
@@ -175,6 +176,7 @@ class LoopState:
     first_eval: Metrics = field(default_factory=dict)
     best_eval: Metrics = field(default_factory=dict)
     best_step: int | None = None
+    earlier_best_step: int | None = None
     evaluations_without_gain: int = 0
     last_eval: Metrics = field(default_factory=dict)
     unevaluated: dict[str, Any] | None = None
@@ -182,6 +184,7 @@ class LoopState:
     first_probe: list[float] = field(default_factory=list)
     best_probe: list[float] = field(default_factory=list)
     num_code_changes: int = 0
+    num_data_changes: int = 0
     tax_baseline: dict[str, Any] | None = None
 
     @property
@@ -418,9 +421,9 @@ class Loop:
                 self._say_evaluation(line)
             speed = line.get("perf/tokens_per_s") or self.tokens / max(self.seconds, 1e-9)
             shown = {label: f"{line[name]:.2f}" for label, name in self.objective.shown.items() if name in line}
-            shown = {"loss": f"{line['loss']:.4f}", **shown, "tokens/s": f"{speed:,.0f}"}
-            self.run.display.step(self.state.step, shown)
-        if "perf/tokens_per_s" in line:
+            loss = {"loss": f"{line['loss']:.4f}"} if "loss" in line else {}
+            self.run.display.step(self.state.step, {**loss, **shown, "tokens/s": f"{speed:,.0f}"})
+        if "perf/score_s" in line:
             self.write_line(line | {"seconds": round(self.state.seconds, 3)})
 
     def _say_evaluation(self, line: dict[str, Any]) -> None:

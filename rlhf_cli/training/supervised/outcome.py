@@ -78,10 +78,11 @@ def _check_movement(config: SupervisedConfig, loop: Loop, step: int) -> None:
     run = loop.run
     state = loop.state
     objective = loop.objective
-    if not state.first_probe:  # nothing was measured before training
-        return
     before = np.array(state.first_probe)
-    last = objective.movement(before, np.array(objective.probe(loop.engine)))
+    after = np.array(objective.probe(loop.engine))
+    if len(before) != len(after):  # these tokens were not measured before training
+        return
+    last = objective.movement(before, after)
     num_rows = objective.schedule.rows_per_epoch
     rates = rates_for(config.tuning, hidden_size(plain_model(loop.engine.module).config), config.lora.enabled)
     num_samples = max(num_rows, objective.total_steps * min(num_rows, config.train.global_batch_size))

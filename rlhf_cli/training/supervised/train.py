@@ -30,11 +30,12 @@ from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schedule import learning_rate
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.reporting.closing import describe_metrics
-from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, measured_peak_flops
+from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, logged_without_evaluation, measured_peak_flops
 from rlhf_cli.store.layout import LAST_MODEL
 from rlhf_cli.training.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
 from rlhf_cli.training.run.data.images import check_image_inputs, for_data
 from rlhf_cli.training.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
+from rlhf_cli.training.run.data.reparse import count_data_changes
 from rlhf_cli.training.run.data.tax_text import load_tax_text
 from rlhf_cli.training.run.model.attention import prepare_attention
 from rlhf_cli.training.run.model.build import OPTIMIZER, WEIGHTS, build_model, model_config, model_path
@@ -49,6 +50,7 @@ from rlhf_cli.training.supervised.outcome import check_outcome
 from rlhf_cli.training.supervised.tax import TaxMeter, within_training_memory
 from rlhf_cli.training.supervised.text import TextReader
 
+EARLIER_BEST = "earlier_best_model"
 SUMMARY = (
     "loss",
     "accuracy",
@@ -163,6 +165,10 @@ def train_model(
         loop.measure_tax = TaxMeter(tax_text, state, run).evaluate
     if uses_lisa:
         loop.before_step = switch_blocks
+    num_data_changes = count_data_changes(run)
+    if state.step and state.num_data_changes < num_data_changes:
+        _evaluate_anew(loop, config.keeps_best)
+    state.num_data_changes = num_data_changes
     if state.step == 0:
         _record_start(loop)
     ending = _train_with_log(loop)
@@ -212,6 +218,18 @@ def _record_start(loop: Loop) -> None:
     objective.begin(loop.engine)
     if objective.samples is not None and not objective.evaluates_first:
         objective.samples.write(loop.engine, 0)
+
+
+def _evaluate_anew(loop: Loop, keeps_best: bool) -> None:
+    """Drop what was measured on other tokens, and have the current weights evaluated as the first candidate."""
+    state = loop.state
+    if keeps_best and state.best_step not in (None, state.step):
+        state.earlier_best_step = state.best_step
+        loop.run.say(f"{EARLIER_BEST}/ will hold step {state.best_step}, the best on the data as it was parsed before")
+    state.forget_scores()
+    state.first_probe = []
+    logged = from_main(lambda: logged_without_evaluation(loop.run.run_dir, state.step))
+    state.unevaluated = state.unevaluated or logged or {"step": state.step}
 
 
 def _train_with_log(loop: Loop) -> Ending:
@@ -264,8 +282,8 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, checkpoint
     metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
     last_reward = None if kept_step == state.step else from_main(lambda: loop.objective.last_reward(state.step))
 
-    def write_model(directory: Path, weights: Weights) -> None:
-        best = {} if best_step is None else checkpointer.load_weights(best_step)  # from the disk, without a collective
+    def write_model(step: int | None, reward: dict[str, Any] | None, directory: Path, weights: Weights) -> None:
+        best = {} if step is None else checkpointer.load_weights(step)  # from the disk, without a collective
         writer.write(directory, with_replaced(weights, best), engine.module, reward)
 
     def describe(written: list[str]) -> dict[str, Any]:
@@ -278,9 +296,12 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, checkpoint
         return entries
 
     gather = engine_weights(engine, only_trainable=config.lora.enabled).gather
-    outputs = {MODEL: Output(gather, write_model)}
+    outputs = {MODEL: Output(gather, partial(write_model, best_step, reward))}
     if last_reward:
-        outputs[LAST_MODEL] = Output(gather, partial(writer.write, model=engine.module, reward=last_reward))
+        outputs[LAST_MODEL] = Output(gather, partial(write_model, None, last_reward))
+    if (earlier_step := state.earlier_best_step) is not None:
+        earlier_reward = from_main(lambda: loop.objective.last_reward(earlier_step))
+        outputs[EARLIER_BEST] = Output(gather, partial(write_model, earlier_step, earlier_reward))
     written = checkpointer.finalize(outputs, describe, outdated=[LAST_MODEL] if writer.is_reward_model else [])
     if run.ranks.is_main:
         _show_closing_lines(loop, metrics, kept_step, (reward or {}).get("verdict"), LAST_MODEL in written)

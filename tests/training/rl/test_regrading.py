@@ -94,7 +94,8 @@ def test_the_version_of_an_unused_type_changes_nothing(project, words):
     assert (notices_of(run_dir, "scoring_changed"), state["earlier_best_step"]) == ([], None)
 
 
-def test_raft_finishes_an_interrupted_update_before_it_is_evaluated_again():
+def test_raft_finishes_an_interrupted_update_before_it_is_evaluated_again(monkeypatch):
+    monkeypatch.setattr(regrading, "count_data_changes", lambda run: 0)
     state = RaftState("data", grading=GRADING | {"math": 1}, iteration=2, evaluated=0, tuning={})
     config = mock.Mock(**{"iterations.num_iterations": 5, "reward.sources": [mock.Mock(type="math")]})
     with mock.patch.object(regrading, "notify") as notify:

@@ -8,12 +8,15 @@ import shutil
 import pytest
 from transformers import AutoTokenizer
 
+from rlhf_cli import cli
 from rlhf_cli.common.files import write_json
+from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.cache import READING
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.training.run.data.record import read_record
+from tests.releases import read_json, rewind, unpack
 from tests.support.rl_cases import Runs
 from tests.support.stage_cases import words, words_from, write_dialogues
 
@@ -24,7 +27,7 @@ RECORD |= {"sources": [], "options": {}}
 
 def change_parser(run_dir):
     stored = json.loads((run_dir / "data.json").read_text())
-    stored["datasets"]["data"]["parser"] = "0.1.0/3"
+    stored["datasets"]["data"] |= {"parser": "0.1.0/3", "entry": f"{DIGEST}-3"}
     write_json(run_dir / "data.json", stored)
 
 
@@ -36,9 +39,9 @@ def change_template(root):
     (root / "template.jinja").write_text(CHATML.replace("<|im_start|>", "<|im_begin|>"))
 
 
-def change_tokenizer(root):
+def change_tokenizer(root, folder="copy"):
     """Exchange the ids of two tokens, which leaves all counts as they were."""
-    path = root / "copy/tokenizer.json"
+    path = root / folder / "tokenizer.json"
     stored = json.loads(path.read_text())
     vocabulary = stored["model"]["vocab"]
     used = AutoTokenizer.from_pretrained(path.parent).tokenize("the king")
@@ -47,16 +50,15 @@ def change_tokenizer(root):
     path.write_text(json.dumps(stored))
 
 
+@pytest.mark.parametrize("is_older", [False, True])
 @pytest.mark.parametrize(
-    ("stage", "change", "is_older"),
+    ("stage", "change"),
     [
-        ("sft", change_folder, False),
-        ("sft", change_folder, True),
-        ("sft", change_template, False),
-        ("sft", change_tokenizer, False),
-        ("ppo", change_folder, False),
-        ("ppo", change_folder, True),
-        ("ppo", change_template, False),
+        ("sft", change_folder),
+        ("sft", change_template),
+        ("sft", change_tokenizer),
+        ("ppo", change_folder),
+        ("ppo", change_template),
     ],
 )
 def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, change, is_older):
@@ -80,7 +82,21 @@ def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, 
 
     (error,) = run_on_ranks(1, "tests.support.rl_cases:run", **case, refused=True)
 
-    assert (f"({tmp_path}/rows)" if change is change_folder else "its tokenizer or its chat template") in error
+    edited = {change_folder: "rows", change_template: "template.jinja", change_tokenizer: "copy"}[change]
+    assert f"({tmp_path / edited})" in error
+
+
+def test_the_same_parser_notices_an_edit_of_a_trained_tokenizer(tmp_path, monkeypatch, forked_rank, capfd):
+    unpack("0.10.0", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(cache, "READING", 8)
+    rewind(tmp_path / "runs/sft")
+    change_tokenizer(tmp_path, "runs/sft/tokenizer")
+
+    assert cli.main(read_json("0.10.0", "commands.json")["sft"]) == 2
+
+    assert "its tokenizer" in " ".join(capfd.readouterr().err.split())
 
 
 @pytest.fixture

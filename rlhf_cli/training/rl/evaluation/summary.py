@@ -47,8 +47,8 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
         line = whose + describe_metrics(metrics)
         if config.eval.select_by and (value := metrics.get(f"eval_{measure}")) is not None:
             line += f", {config.eval.select_by} {value:.3f}"
-        has_changed = state.num_code_changes or state.earlier_best_step is not None
-        return [f"{line}; the gain is unknown, since the reward has changed" if has_changed else line]
+        has_changed = state.num_code_changes or state.num_data_changes or state.earlier_best_step is not None
+        return [f"{line}; the gain is unknown, since the reward or the data has changed" if has_changed else line]
     measured = measure_name(measure) if config.eval.select_by else f"training {measure_name(measure)}"
     if outcome.iteration == 0:
         return [f"no held-out gain in {measured}: the result is the initial policy"]

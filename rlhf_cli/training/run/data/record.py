@@ -14,22 +14,14 @@ from pathlib import Path
 from typing import Any, Literal
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.data.prepare.record import (
-    Prepare,
-    PreparedT,
-    Record,
-    data_changed,
-    edited_files,
-    parser_version,
-    record_of,
-)
+from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, parser_version, record_of
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.distributed.ranks import from_main, gather_objects, local_first
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.store.layout import has_iterations
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.cell_choice import had_untyped_cells
-from rlhf_cli.training.run.data.reparse import parse_again
+from rlhf_cli.training.run.data.reparse import edited_inputs, parse_again
 from rlhf_cli.training.run.session import Run
 
 RECORD = "data.json"
@@ -75,7 +67,7 @@ def _load_unchanged(run: Run, data: Any, prepare: Prepare[PreparedT], old: Recor
     if old.differs_only_in_date(new):
         raise data_changed(run.run_dir, ["the date in its chat template, which is template_time in its manifest"])
     if new.digest != old.digest:
-        raise data_changed(run.run_dir, edited_files(old, new))
+        raise data_changed(run.run_dir, edited_inputs(run, old, new))
     return prepared, new
 
 

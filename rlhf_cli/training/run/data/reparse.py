@@ -10,7 +10,9 @@ from typing import Any
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import DataError
+from rlhf_cli.runs.input_files import MODEL_KINDS, current_stamps, differs, recorded_inputs
 from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 from rlhf_cli.training.run.session import Run
 
@@ -18,17 +20,31 @@ COUNTS = {"kept": "rows", "sequences": "sequences", "tokens": "tokens", "trained
 
 
 def parse_again(run: Run[Any], data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, Record]:
-    """Return the data and its new record, and report how it differs. Raises CheckpointError if a file was edited."""
+    """Return the data and its new record, and report how it differs. Raises CheckpointError for an edited input."""
     prepared, options = _parse_leniently(data, prepare, old)
     new = record_of(prepared, old.run_digest, options)
-    if edited := edited_files(old, new):
+    may_differ = new.digest != old.digest and (old.entry is None or new.entry != old.entry)
+    # An entry's name is the digest of its inputs and `READING`. The digest of prompts is not in it.
+    has_same_reading = old.entry and options == old.options and old.entry.replace(old.digest, new.digest) == new.entry
+    edited = edited_inputs(run, old, new)
+    if edited or (may_differ and has_same_reading):
         raise data_changed(run.run_dir, edited)
     changes = list(_changed_counts(old, new))
-    if isinstance(prepared, PreparedPrompts) and new.digest != old.digest and not changes:
-        changes = ["the counts are the same, but some prompts or their columns may differ"]
+    if may_differ and (old.entry or isinstance(prepared, PreparedPrompts)) and not changes:
+        changes = ["the counts are the same, but some rows may differ"]
     if changes:
         _report_changes(run, changes)
     return prepared, new
+
+
+def edited_inputs(run: Run[Any], old: Record, new: Record) -> list[str]:
+    """Return the edited data files and, if the data has another digest, the edited models, tokenizers and templates."""
+    inputs = recorded_inputs(run.run_dir, read_manifest(run.run_dir)).values() if new.digest != old.digest else ()
+    return edited_files(old, new) + [
+        named.path
+        for named, files in inputs
+        if named.kind in (*MODEL_KINDS, "template") and differs(named.kind, files, current_stamps(named, files))
+    ]
 
 
 def _parse_leniently(data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, dict[str, Any]]:
@@ -66,6 +82,11 @@ def _changed_counts(old: Record, new: Record) -> Iterator[str]:
             changed.insert(0, "its files differ")
         if changed:
             yield f"{now.get('path')}: {', '.join(changed)}"
+
+
+def count_data_changes(run: Run[Any]) -> int:
+    """Return how often the run has continued on data that was parsed differently. All ranks call it."""
+    return from_main(lambda: len(read_manifest(run.run_dir).get("data_changes", [])))
 
 
 def _report_changes(run: Run[Any], changes: list[str]) -> None:

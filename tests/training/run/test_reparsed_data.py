@@ -1,0 +1,126 @@
+"""A run whose unchanged files now give other rows compares nothing with the old ones, and keeps its best weights."""
+
+import json
+
+import pytest
+from safetensors.torch import load_file
+
+from rlhf_cli.commands.report.runs import read_runs
+from rlhf_cli.common.files import write_json
+from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.distributed.checkpoint import saved_state
+from rlhf_cli.options.schema import SourceConfig
+from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest, update_manifest
+from tests.support.handoff_models import Variant, write_model
+from tests.support.handoff_runs import Project, eval_losses
+from tests.support.stage_cases import write_rows
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+
+@pytest.fixture
+def project(tmp_path, run_on_ranks):
+    return Project(tmp_path, run_on_ranks)
+
+
+@pytest.fixture
+def words(project):
+    policy = write_model(project.folder / "policy", Variant("transformers", "newline"))
+    paths = [f"data.{name}={project.folder}/rows.jsonl" for name in ("path", "eval_path")]
+    return [f"model.path={policy}", *paths, "train.save_every=1", "train.eval_every=1", "optim.lr=0.01"]
+
+
+def write_data(project, stage, num_rows):
+    chosen = "response" if stage == "sft" else "chosen"
+    rows = [{"prompt": f"Say {i}", chosen: "yes" + "!" * i} for i in range(num_rows)]
+    write_rows(project.folder / "rows.jsonl", [row if stage == "sft" else row | {"rejected": "no"} for row in rows])
+
+
+def parse_otherwise(project, stage, num_rows):
+    """As if the run had been interrupted under a parser that got its rows from today's file."""
+    write_data(project, stage, num_rows)
+    (source,) = open_sources(SourceConfig(), str(project.folder / "rows.jsonl"))
+    path = project.folder / stage / "data.json"
+    stored = json.loads(path.read_text())
+    record = stored["datasets"]["data"]
+    record["sources"] = [entry | {"digest": source.digest} for entry in record["sources"]]
+    record |= {"parser": "0.1.0/3", "entry": f"{record['digest']}-3"}
+    write_json(path, stored)
+    update_manifest(path.parent, status="running")
+
+
+def newest_state(run_dir):
+    return saved_state(max(run_dir.glob("checkpoints/step_*")))
+
+
+def assert_has_weights(folder, weights):
+    saved = load_file(folder / "model.safetensors")
+    assert len(saved) == len(weights)
+    assert all(saved[name].equal(weights[name]) for name in weights)
+
+
+@pytest.mark.parametrize("stage", ["sft", "rm", "dpo", "kto"])
+def test_a_supervised_run_beyond_its_new_end_evaluates_again(stage, project, words):
+    # Only the first candidate beats this margin.
+    words += ["train.max_steps=null", "train.epochs=1", "train.early_stopping.patience=9"]
+    words += ["train.early_stopping.min_delta=100"]
+    write_data(project, stage, 12)
+    run_dir = project.run(stage, *words)
+    best_step = newest_state(run_dir)["best_step"]
+    best = load_file(run_dir / f"checkpoints/best_{best_step:08d}/weights.safetensors")
+    logged = read_metrics(run_dir)[-1]
+    assert best_step < logged["step"]
+    parse_otherwise(project, stage, 3)
+
+    project.run(stage, *words)
+
+    metrics = read_manifest(run_dir)["metrics"]
+    assert metrics["best_step"] == logged["step"]
+    assert metrics["eval_loss"] == eval_losses(run_dir)[logged["step"]] != logged["eval_loss"]
+    assert "eval_loss_before" not in metrics
+    assert [line["loss"] for line in read_metrics(run_dir) if line["step"] == logged["step"]] == [logged["loss"]]
+    assert_has_weights(run_dir / "earlier_best_model", best)
+
+
+def test_a_supervised_run_forgets_its_evaluations_once(project, words):
+    write_data(project, "sft", 12)
+    words += ["train.early_stopping.patience=9", "train.early_stopping.min_delta=100"]
+    words += ["train.eval_every=5", "train.log_every=5"]
+    run_dir = project.run("sft", *words, "train.max_steps=2")
+    (run_dir / "metrics.jsonl").write_text("")  # like a step that was not logged
+    parse_otherwise(project, "sft", 5)
+
+    for length in (3, 4):
+        project.run("sft", *words, f"train.max_steps={length}")
+        update_manifest(run_dir, status="running")
+
+    assert list(eval_losses(run_dir)) == [2, 3, 4]
+    assert (newest_state(run_dir)["best_step"], newest_state(run_dir)["earlier_best_step"]) == (2, None)
+
+
+@pytest.mark.parametrize("stage", ["ppo", "raft", "distill"])
+def test_an_rl_run_pairs_no_results_of_other_prompts(stage, project, words):
+    (project.folder / "reward.py").write_text(
+        "calls = []\n\ndef score(prompts, responses):\n"
+        "    calls.append(None)\n    return [len(calls) + len(set(text)) / 100 for text in responses]\n"
+    )
+    if stage == "distill":
+        words += [f"distill.teacher={write_model(project.folder / 'teacher', Variant('transformers', 'newline'))}"]
+    else:
+        words += [f"reward.sources=[{{type: function, path: {project.folder}/reward.py, function: score}}]"]
+    write_data(project, stage, 8)
+    run_dir = project.run(stage, *words, f"{stage}.num_iterations=2")
+    best = [load_file(path) for path in run_dir.glob("checkpoints/best_00000001/weights.safetensors")]
+    parse_otherwise(project, stage, 5)
+
+    for length in (3, 4):
+        project.run(stage, *words, f"{stage}.num_iterations={length}")
+        metrics = read_manifest(run_dir)["metrics"]
+        update_manifest(run_dir, status="running")
+
+    assert [name for name in metrics if "gain" in name or (name.endswith("_before") and name != "eval_kl_before")] == []
+    assert [line["step"] for line in read_metrics(run_dir)] == [0, 1, 2, 3, 4]
+    assert read_runs([run_dir])[0].comparable_from == 2
+    if stage != "distill":
+        assert_has_weights(run_dir / "earlier_best_policy", *best)
