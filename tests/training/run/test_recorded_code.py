@@ -96,18 +96,17 @@ def test_a_module_that_is_no_longer_imported_is_forgotten():
     assert reasons() == []
 
 
-def test_a_released_run_resumes_and_keeps_its_scores():
+def test_a_released_run_resumes_and_its_scores_follow_its_modules():
     def key():
         return source_keys(SimpleNamespace(run_dir=RUN), ["r.py"])
 
     as_released(begin())
     assert (reasons(), begin()["code_changes"]) == ([], [])
-    released = [digest_file(Path("r.py"))]
-    assert key() == released
+    first = key()
     for text, is_reused in (("A = 2", False), ("A = 1", True)):
         Path("scale.py").write_text(text)
         begin("edited")
-        assert (key() == released) == is_reused
+        assert (key() == first) == is_reused
 
 
 def test_a_restart_without_a_checkpoint_names_the_edit(notice_handler):
