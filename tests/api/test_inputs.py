@@ -11,11 +11,12 @@ from PIL import Image
 
 from rlhf_cli import api, cli
 from rlhf_cli.api.inputs import with_files
-from rlhf_cli.data.read.sources import open_source, read_rows
+from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.options import schema
 from rlhf_cli.reward import open_reward
 from rlhf_cli.store.manifest import read_manifest
+from tests.support.tables import read_rows
 
 ROWS = [
     {"prompt": "${oc.env:HOME} ???", "response": "007"},

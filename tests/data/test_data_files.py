@@ -21,12 +21,13 @@ from hypothesis import strategies as st
 
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.data.read import json_files
-from rlhf_cli.data.read.sources import open_source, open_sources, read_rows
+from rlhf_cli.data.read.sources import open_source, open_sources
 from rlhf_cli.data.rows import RowError
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.options.schema import SftConfig, SourceConfig
 from rlhf_cli.options.schema.options import nested
 from tests.support.notices import record_notices
+from tests.support.tables import read_rows
 
 CLEAN = [{"text": "Good, very", "label": "1"}, {"text": "Bad", "label": "0"}]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from rlhf_cli.data.read.sources import open_source, read_rows
+from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.options.schema import SourceConfig
-from tests.support.tables import write_table
+from tests.support.tables import read_rows, write_table
 
 pytestmark = pytest.mark.parametrize("suffix", [".csv", ".tsv", ".xlsx"])
 TITLES = [

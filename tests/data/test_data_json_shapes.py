@@ -4,10 +4,11 @@ import json
 
 import pytest
 
-from rlhf_cli.data.read.sources import open_sources, read_rows
+from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.options.schema import SourceConfig
 from tests.support.conversations import ASKED, CHAT, TOOLS, say
 from tests.support.notices import record_notices
+from tests.support.tables import read_rows
 
 
 @pytest.fixture(params=["a.json", "a.jsonl"])

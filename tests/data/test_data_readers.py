@@ -15,10 +15,11 @@ import pyarrow.parquet
 import pytest
 
 from rlhf_cli.data.parse.row_format import render_row
-from rlhf_cli.data.read.sources import open_source, read_rows
+from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.data.rows import DOCUMENT, Row, RowError
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
+from tests.support.tables import read_rows
 
 ROWS = [{"prompt": "a", "response": "b\nc"}, {"prompt": "é", "response": "\u2028 d"}]
 LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS).encode()

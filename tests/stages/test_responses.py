@@ -17,7 +17,7 @@ from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.parse.formats import parse_row
 from rlhf_cli.data.prepare.prompts import Prompt
-from rlhf_cli.data.read.sources import open_source, read_rows
+from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.ops.diversity import distinct_n
@@ -36,6 +36,7 @@ from tests.support.reward_models import write_decoder, write_policy, write_run
 from tests.support.rl_cases import Runs, rows
 from tests.support.stage_cases import write_rows
 from tests.support.stored_runs import accepted_plan, force_status
+from tests.support.tables import read_rows
 
 RUN = "tests.support.response_runs:run"
 TALK = [{"role": "system", "content": "s"}, {"role": "user", "content": "why?"}]

@@ -5,6 +5,8 @@ import json
 
 import openpyxl
 
+from rlhf_cli.data.read.sources import read_files
+
 
 def write_table(path, table):
     if path.suffix == ".jsonl":
@@ -18,3 +20,7 @@ def write_table(path, table):
         with path.open("w", newline="") as file:
             csv.writer(file, delimiter="\t" if path.suffix == ".tsv" else ",").writerows(table)
     return str(path)
+
+
+def read_rows(source, columns):
+    return (row for rows in read_files(source, columns) for row in rows)

@@ -77,7 +77,7 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
             problems[number] = error.problems
         else:
             is_timed |= has_timed_run_dir(composed)
-            bases[number] = _literal_base(run.words) or (Path(named).expanduser() if named else default)
+            bases[number] = Path(named).expanduser() if named else default
     first = next(iter(bases.values()), default)
     has_one_base = len(set(bases.values())) == 1
     table = (first if has_one_base else first.parent) / SWEEP_TABLE
@@ -128,14 +128,6 @@ def _directories(
             named, records[base / SWEEP_NAMES] = name_runs(STAGES[stage], base, [runs[number] for number in numbers])
             directories |= zip(numbers, named, strict=True)
     return directories, records
-
-
-def _literal_base(words: list[str]) -> Path | None:
-    """The directory of a sweep that release 0.4.0 or earlier started: it did not expand `~` or `${...}` in run_dir."""
-    typed = [word.removeprefix("run_dir=") for word in words if word.startswith("run_dir=")]
-    if typed and (typed[-1].startswith("~") or "${" in typed[-1]) and os.path.isfile(f"{typed[-1]}/{SWEEP_TABLE}"):
-        return Path(typed[-1]).absolute()
-    return None
 
 
 def _run_dir_word(stage: str, words: list[str], run_dir: Path) -> str:

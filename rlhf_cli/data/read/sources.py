@@ -421,17 +421,12 @@ def _rows_of_run(run_dir: Path) -> Path:
 # --- reading
 
 
-def read_rows(source: Source, columns: Mapping[str, str]) -> Rows:
-    """Yield every row of a source in file order, and a RowError in place of one that cannot be read.
+def read_files(source: Source, columns: Mapping[str, str], start: int = 0) -> Iterator[Rows]:
+    """Yield the rows of each file from the number `start` on, with a RowError in place of one that cannot be read.
 
     Args:
         columns: `data.columns`, which maps our column names to the file's.
     """
-    return chain.from_iterable(read_files(source, columns))
-
-
-def read_files(source: Source, columns: Mapping[str, str], start: int = 0) -> Iterator[Rows]:
-    """Like `read_rows`, with one iterator for each file from the number `start` on."""
     options = _read_options(source, columns or source.data.columns)
 
     def mapped(rows: Iterator[LazyRow], name: str, folder: Path, file_name: str = "") -> Rows:

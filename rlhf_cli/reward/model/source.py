@@ -170,10 +170,9 @@ class ModelSource:
         mean, std = self.info.moments or (0.0, 1.0)
         return [(score - mean) / std for score in scores]
 
-    def truncates(self, text: ScoredText, limit: int = sys.maxsize) -> bool:
-        """Whether the model would not read all of this text, or the text has more than `limit` tokens."""
-        inputs = self.reader.inputs([text])
-        return inputs.truncated > 0 or len(inputs.token_ids[0]) > limit
+    def truncates(self, text: ScoredText) -> bool:
+        """Whether the model would not read all of this text."""
+        return self.reader.inputs([text]).truncated > 0
 
     def _read(self, texts: Sequence[ScoredText]) -> tuple[Inputs, list[Group]]:
         """Return the inputs, and their groups if prompts can be shared."""

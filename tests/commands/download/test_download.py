@@ -30,10 +30,11 @@ import pytest
 from rlhf_cli.commands.download import command
 from rlhf_cli.commands.download.transfer import HUB, address_of
 from rlhf_cli.data.parse.formats import detect_format, parse_row
-from rlhf_cli.data.read.sources import open_source, read_rows
+from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.data.rows import LabelledRow, Row
 from rlhf_cli.options.schema import SourceConfig
 from tests.support import ROOT
+from tests.support.tables import read_rows
 
 DATA = ROOT / "data"
 TEXT = b"".join(b"line %d of a text that is long enough to be cut\n" % number for number in range(2000))  # 105 kB

@@ -12,7 +12,6 @@ import yaml
 from rlhf_cli.cli import main
 from rlhf_cli.commands.sweep.command import preview_sweep, run_sweep, split
 from rlhf_cli.commands.sweep.plan import plan_sweep
-from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.show import show_config
 from rlhf_cli.distributed.process import request_stop
@@ -118,13 +117,8 @@ def test_each_run_equals_the_same_run_started_alone(sweep, words, alone):
     assert sweep(*words.split()) == expected
 
 
-def test_run_dir_is_expanded_unless_a_release_took_it_literally(sweep, tmp_path):
+def test_run_dir_is_expanded(sweep, tmp_path):
     assert list(sweep("run_dir=~/s")) == [f"{tmp_path}/home/s/run_1"]
-    for literal in ("~/s", "s${train.seed}"):
-        write_json(Path(literal, "sweep.jsonl"), {})
-        runs = sweep(f"run_dir={literal}", "train.seed=1,2")
-        assert list(runs) == [f"{tmp_path}/{literal}/train.seed={seed}" for seed in (1, 2)]
-        assert [values["run_dir"] for values in runs.values()] == list(runs)
 
 
 def test_all_runs_share_one_time(sweep):

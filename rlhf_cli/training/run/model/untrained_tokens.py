@@ -142,7 +142,7 @@ def _group_by_weight(layers: list[Any]) -> list[list[Any]]:
 
 
 def warn_of_untrained_tokens(
-    model: nn.Module, config: RlConfig, bundle: TokenizerBundle, run: Run, end_ids: Sequence[int] = ()
+    model: nn.Module, config: RlConfig, bundle: TokenizerBundle, end_ids: Sequence[int] = ()
 ) -> None:
     """Warn if an RL policy's frozen head cannot tell apart the tokens that structure a response. All ranks call it.
 
