@@ -21,22 +21,13 @@ from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
-from rlhf_cli.training.plan.rl.dry_run import longest_context
 from rlhf_cli.training.rl.engine_check import EngineCheck
 from rlhf_cli.training.rl.generation import SampleGenerator, response_limits
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work, text_metrics
 from rlhf_cli.training.rl.micro_batches import count_tokens
-from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
-from rlhf_cli.training.rl.startup import (
-    load_models,
-    open_generator,
-    open_prompts,
-    plan_training,
-    prepare_rewards,
-    try_models,
-)
+from rlhf_cli.training.rl.startup import open_prompts, start_models
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.images import for_data
@@ -107,14 +98,7 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
 
     state = DistillState(prompts.digest)
     checkpointer = RlCheckpointer(run, state)
-    checkpoint = checkpointer.restore()
-    longest = longest_context(config, prompts)
-    planned = plan_training(config, bundle, longest, run)
-    models = load_models(planned, bundle, prompts, checkpointer, run)
-    prepare_rewards(models, prompts, state)
-    generator = open_generator(models, prompts)
-    config = try_models(generator, longest, run)
-    forget_regraded_scores(state, checkpoint, config, run)
+    config, generator, longest = start_models(config, bundle, prompts, state, checkpointer, run)
     loop = DistillLoop(state, generator, prompts, longest, checkpointer, config.distill, text)
     loop.rewind_logs()
 

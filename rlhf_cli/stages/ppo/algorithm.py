@@ -41,19 +41,10 @@ from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.ppo.rollout import Rollout, generate_ahead, produce_rollout
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.ppo.update import Updater, learning_rates
-from rlhf_cli.training.plan.rl.dry_run import longest_context
 from rlhf_cli.training.rl.engine_check import EngineCheck
 from rlhf_cli.training.rl.loop import IterationLoop
-from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
-from rlhf_cli.training.rl.startup import (
-    load_models,
-    open_generator,
-    open_prompts,
-    plan_training,
-    prepare_rewards,
-    try_models,
-)
+from rlhf_cli.training.rl.startup import open_prompts, start_models
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.tax_text import warn_of_trained_rows
 from rlhf_cli.training.run.session import Run, as_rank
@@ -89,14 +80,8 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     inherited, lines = from_main(lambda: branch_state(run.automatic, len(prompts.train), state.data_digest))
     vars(state).update(inherited)  # a checkpoint replaces them
     checkpointer = RlCheckpointer(run, state)
-    checkpoint = checkpointer.restore()
-    longest = longest_context(config, prompts)
-    planned = plan_training(config, bundle, longest, run)
-    models = load_models(planned, bundle, prompts, checkpointer, run)
-    prepare_rewards(models, prompts, state)
-    generator = open_generator(models, prompts)
-    config = try_models(generator, longest, run)
-    forget_regraded_scores(state, checkpoint, config, run)
+    config, generator, longest = start_models(config, bundle, prompts, state, checkpointer, run)
+    models = generator.models
     loop = IterationLoop(state, generator, prompts, longest, checkpointer)
     loop.rewind_logs()
 

@@ -43,23 +43,14 @@ from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import discard_iterations_after
-from rlhf_cli.training.plan.rl.dry_run import longest_context
 from rlhf_cli.training.rl.forward import flat_layout
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work
 from rlhf_cli.training.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.training.rl.models import Models
-from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.scoring import CollectingFailed
-from rlhf_cli.training.rl.startup import (
-    load_models,
-    open_generator,
-    open_prompts,
-    plan_training,
-    prepare_rewards,
-    try_models,
-)
+from rlhf_cli.training.rl.startup import open_prompts, start_models
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.session import Run, as_rank
@@ -115,14 +106,7 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
 
     state = RaftState(prompts.digest)
     checkpointer = RlCheckpointer(run, state, lambda: num_models_to_keep(run.config, state))
-    checkpoint = checkpointer.restore()
-    longest = longest_context(config, prompts)
-    planned = plan_training(config, bundle, longest, run)
-    models = load_models(planned, bundle, prompts, checkpointer, run)
-    prepare_rewards(models, prompts, state)
-    generator = open_generator(models, prompts)
-    config = try_models(generator, longest, run)
-    forget_regraded_scores(state, checkpoint, config, run)
+    config, generator, longest = start_models(config, bundle, prompts, state, checkpointer, run)
     loop = RaftLoop(state, generator, prompts, longest, checkpointer)
     loop.rewind_logs()
 

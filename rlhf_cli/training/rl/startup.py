@@ -1,4 +1,4 @@
-"""The steps from a config to a loop that can train, in the order in which a stage's `train` calls them on all ranks."""
+"""The steps from a config to a loop that can train, which a stage's `train` takes on all ranks."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.training.plan.reward_models import expect_lengths
-from rlhf_cli.training.plan.rl.dry_run import plan_memory
+from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import largest_pass
 from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
 from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.rl.models import Models
+from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.data.cell_choice import require_cell_types
@@ -53,14 +54,28 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
     return for_data(bundle, prompts, config), prompts
 
 
-def plan_training(config: RlConfig, bundle: TokenizerBundle, longest: int, run: Run[RlConfig]) -> RlConfig:
-    """Return the config with the automatic values that depend on the model and the data, and with its memory plan.
+def start_models(
+    config: ConfigT,
+    bundle: TokenizerBundle,
+    prompts: PreparedPrompts,
+    state: RlState,
+    checkpointer: RlCheckpointer,
+    run: Run[ConfigT],
+) -> tuple[ConfigT, SampleGenerator, int]:
+    """Restore the state, plan the memory, and load and try the models.
 
-    Args:
-        longest: The result of `longest_context`.
+    Returns:
+        The config to train with, the generator of responses, and the result of `longest_context`.
     """
+    checkpoint = checkpointer.restore()
+    longest = longest_context(config, prompts)
     config = run.resolve(Phase.DATA, model_facts(config, bundle.template.name, bundle))
-    return plan_memory(config, bundle, longest, run)
+    models = load_models(plan_memory(config, bundle, longest, run), bundle, prompts, checkpointer, run)
+    prepare_rewards(models, prompts, state)
+    generator = open_generator(models, prompts)
+    config = try_models(generator, longest, run)
+    forget_regraded_scores(state, checkpoint, config, run)
+    return config, generator, longest
 
 
 def load_models(
