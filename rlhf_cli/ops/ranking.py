@@ -142,7 +142,7 @@ def win_rate(shares: np.ndarray) -> dict[str, float]:
     """
     middle, stderr, _ = mean_of([*shares, 0.0, 0.0, 1.0, 1.0], ddof=0)
     assert stderr is not None
-    width = round(Z_95, 2) * stderr  # as in the win rates that releases have stored
+    width = Z_95 * stderr
     return {"rate": float(shares.mean()), "low": max(0.0, middle - width), "high": min(1.0, middle + width)}
 
 

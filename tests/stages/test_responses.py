@@ -169,7 +169,7 @@ def letters(place: Path, more: str = "") -> str:
 def test_win_rates_by_hand() -> None:
     shares = np.array([0.75, 0.25])
     # with 0, 0, 1, 1: mean 1/2, variance (4/4 + 2/16) / 6 = 0.1875
-    width = 1.96 * (0.1875 / 6) ** 0.5
+    width = 1.959964 * (0.1875 / 6) ** 0.5
     assert win_rate(shares) == pytest.approx({"rate": 0.5, "low": 0.5 - width, "high": 0.5 + width})
     sure = win_rate(np.ones(20))  # (20 + 2) / 24 = 0.917, less 1.96 · √(0.917 · 0.083 / 24)
     assert sure == pytest.approx({"rate": 1.0, "low": 0.8061, "high": 1.0}, abs=1e-4)
