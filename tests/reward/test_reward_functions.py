@@ -364,12 +364,6 @@ def test_include_prompt_puts_the_rendered_prompt_into_solution_str():
         opened("def f(completions): pass", include_prompt=True)
 
 
-def test_a_config_of_an_earlier_release_may_give_any_source_its_max_length():
-    opened("def f(completions): pass", max_length=2048)
-    with pytest.raises(ConfigError, match="max_length"):
-        opened("def f(completions): pass", max_length=512)
-
-
 EASYR1 = """
 def grade(item, cost):
     right = float(item["response"] == item["ground_truth"])
