@@ -42,7 +42,7 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     parts = root / sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()[:16]
     others = [path for path in root.glob("*") if path.is_dir() and path != parts]
     if alone and others:
-        notify("started_over", "the data, a model or a grader has changed; discarding the partial results of this run")
+        notify("started_over", "the data, a model, a grader or rlhf has changed; discarding the partial results")
         for other in others:
             shutil.rmtree(other)
     parts.mkdir(parents=True, exist_ok=True)
