@@ -31,7 +31,7 @@ SHOWN_CHARS = 200  # of a body, in a message
 MIN_SECRET_CHARS = 4  # longer than a status code
 REFUSALS = (400, 413, 422, 451)  # of one request's content, such as a filtered or overlong prompt
 MODERATION = re.compile(rb"moderat|flagged|content.(?:filter|policy)", re.IGNORECASE)  # some gateways refuse with 403
-MODERATION_CODE = re.compile(rb'"(?:code|type)": *"[^"]*(?:%s)' % MODERATION.pattern, re.IGNORECASE)
+ECHO_CHARS = 16  # beside a word, which show that an error has it from the request
 # The data of a data URI, or a PNG or JPEG file in base64 without one. JSON may escape its slashes.
 BASE64_IMAGE = re.compile(r"(?:(?<=;base64,)|iVBORw0KGgo|\\?/9j\\?/)[A-Za-z0-9+/=\\]+(?:\.\.\.[A-Za-z0-9+/=\\]+)?")
 QUOTA_USED_UP = "insufficient_quota"  # OpenAI's code for a 429 that waiting does not cure
@@ -152,14 +152,10 @@ class JsonServer:
             Refused: The server rejected this request.
             RunFailed: There was no JSON response.
         """
-
-        def sleep(seconds: float) -> None:
-            for _ in range(math.ceil(seconds)):
-                self.sleep(1.0)
-                waiting(0)
-
         retrying = tenacity.Retrying(
-            retry=tenacity.retry_if_exception_type(Transient), wait=RetryPolicy(self), sleep=sleep
+            retry=tenacity.retry_if_exception_type(Transient),
+            wait=RetryPolicy(self),
+            sleep=lambda seconds: self.pause(seconds, waiting),
         )
         content = retrying(self._post, json.dumps(request, default=str).encode())
         self.responses += 1
@@ -168,6 +164,11 @@ class JsonServer:
             return json.loads(content), shown
         except (ValueError, RecursionError) as error:
             raise RunFailed(f"{self.who} did not return JSON: {shown}") from error
+
+    def pause(self, seconds: float, waiting: Progress) -> None:
+        for _ in range(math.ceil(seconds)):
+            self.sleep(1.0)
+            waiting(0)
 
     def is_empty(self, content: bytes) -> bool:
         """Whether a successful response has no result. A gateway sends blank lines while its provider is slow."""
@@ -197,9 +198,7 @@ class JsonServer:
             pause = response.headers.get("Retry-After", "")  # seconds, or a date, which rate limits do not use
             seconds = math.ceil(float(pause)) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", pause) else 0
             raise Transient(text, seconds)
-        # An error may repeat the request, whose own words say nothing about a filter.
-        names_filter = MODERATION_CODE.search(content) or (MODERATION.search(content) and not MODERATION.search(body))
-        if names_filter and status in (*REFUSALS, HTTPStatus.FORBIDDEN):
+        if status in (*REFUSALS, HTTPStatus.FORBIDDEN) and _names_filter(content, body):
             raise Blocked(f"{self.who} blocked the request: {text}", content)
         if status in REFUSALS:
             raise Refused(f"{self.who} refused the request: {text}", content)
@@ -234,6 +233,15 @@ class JsonServer:
             if len(word) >= MIN_SECRET_CHARS:
                 text = text.replace(word, "***")
         return text
+
+
+def _names_filter(error: bytes, request: bytes) -> bool:
+    """Whether an error mentions a content filter, other than where it repeats the request."""
+    return any(
+        error[max(word.start() - ECHO_CHARS, 0) : word.end()] not in request
+        and error[word.start() : word.end() + ECHO_CHARS] not in request
+        for word in MODERATION.finditer(error)
+    )
 
 
 def _error_status(content: bytes) -> int | None:

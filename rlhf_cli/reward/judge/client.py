@@ -18,7 +18,7 @@ from rlhf_cli.common.words import count_words, split_words
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig
-from rlhf_cli.reward.client import Blocked, JsonServer, Refused
+from rlhf_cli.reward.client import MAX_WAIT_SECONDS, Blocked, JsonServer, Refused
 from rlhf_cli.reward.judge.prompts import Question, Task, grading_question, read_verdict, response_format
 from rlhf_cli.reward.source import Progress, Stats
 
@@ -105,20 +105,30 @@ class Judge(JsonServer):
         """Ask one question. Raises RunFailed if the judge itself has failed.
 
         An empty balance and an expired key come with the same status as a question that is too long. So after a
-        failure, the judge must still be able to answer a question that it has answered before.
+        failure, the judge must still be able to answer a question that it has answered before. Empty or invalid
+        replies to that one are waited out.
 
         Args:
             waiting: Called every second between tries. It may raise to stop.
         """
         bodies: list[dict[str, Any]] = []
-        verdict, outcome = self._try(question, waiting, bodies)
+        waited = 0
+        while True:
+            verdict, outcome = self._try(question, waiting, bodies)
+            known = self._answered
+            if outcome == "final" or (outcome == "invalid" and not known):
+                break
+            check, outcome = self._try(known or HARMLESS, waiting, bodies)
+            if outcome == "final" or (outcome == "invalid" and not known):
+                break
+            if outcome == "refused" or waited >= MAX_WAIT_SECONDS:
+                raise RunFailed(f"{self.who} gives no more verdicts: {check.problem}. The same command resumes")
+            wait = min(waited + 1, MAX_WAIT_SECONDS - waited)
+            notify("server_failed", f"{self.who}: {check.problem}; retrying in {wait} s", subject=self.key)
+            self.pause(wait, waiting)
+            waited += wait
         if verdict.better is not None:
             self._answered = question
-        known = self._answered
-        if outcome == "refused" or (outcome == "invalid" and known):
-            check, outcome = self._try(known or HARMLESS, waiting, bodies)
-            if outcome == "refused" or (outcome == "invalid" and known):
-                raise RunFailed(f"{self.who} gives no more verdicts: {check.problem}. The same command resumes")
         read, written = (sum(_tokens(body, kind) for body in bodies) for kind in ("prompt", "completion"))
         return verdict._replace(tokens=(read, written))
 
@@ -133,7 +143,7 @@ class Judge(JsonServer):
                 problem = f"it{str(refusal).removeprefix(self.who)}{advice}"
                 return Verdict(None, problem=problem, is_blocked=isinstance(refusal, Blocked)), "refused"
             verdict, outcome = self._read(question, bodies[-1])
-            if outcome == "final":
+            if outcome != "invalid":
                 break
         return verdict, outcome
 
@@ -173,7 +183,7 @@ class Judge(JsonServer):
         message = choice["message"] if isinstance(choice.get("message"), dict) else {}
         ending = str(choice.get("finish_reason") or "stop").lower()
         if ending.startswith("content_filter") or message.get("refusal"):
-            return Verdict(None, problem="the server's content filter removed the reply", is_blocked=True), "final"
+            return Verdict(None, problem="the server's content filter removed the reply", is_blocked=True), "refused"
         if ending in ("length", "model_length"):
             return Verdict(None, problem=f"the reply was truncated; raise {self.key}.max_tokens"), "final"
         num_read = _tokens(body, "prompt")
