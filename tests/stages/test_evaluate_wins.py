@@ -36,7 +36,7 @@ def test_a_rate_is_given_unless_the_missing_outcomes_could_make_either_side_win(
         found = safe_win_rate(np.array(shares)[:, None])
         assert (found is None) == (min(rates) < 0.5 < max(rates))
         if found:
-            assert found["rate"] == min(rates, key=lambda rate: abs(rate - 0.5))
+            assert found["rate"] == min(rates)
             assert found["low"] <= min(rates) <= max(rates) <= found["high"]
 
 
@@ -50,11 +50,16 @@ def test_a_policy_does_not_win_by_its_unscored_responses(notice_handler):
     found = compared(JUDGE, ["chat"] * 5, judged, safe=[0.7] * 5, odd=[0.9, 0.9, None, None, None])
     assert found["unscored"] == {"safe": {"reward": 0}, "odd": {"reward": 3, "judge": 1}}
     assert list(found["win_rates"]["odd"]) == ["judge"]
-    assert "odd has no win rate by reward" in notice_handler.notices[0].message
+    assert "odd has no gain or win rate by reward" in notice_handler.notices[0].message
     rows = comparison(found, "").rows
     assert ["unscored by reward", "0", "3"] in rows
     assert ["wins by reward", None, None] in rows
     assert ["unscored by the judge", None, "1"] in rows
+
+
+def test_unscored_responses_do_not_raise_the_rate_of_a_losing_policy():
+    found = compared(JUDGE, ["chat"] * 4, a=[1] * 4, b=[0, 0, None, None])
+    assert found["win_rates"]["b"]["reward"]["rate"] == 0
 
 
 @pytest.mark.parametrize(

@@ -183,6 +183,12 @@ def _rewards(evaluation: RunRecord, stored: Row) -> Iterator[_Reward]:
     prompts = list(evaluation.answers[first])
 
     def scores(column: str | None, weight: float, policy: str) -> dict[Prompt, float]:
+        """Empty if the evaluation has left the policy's win rate open."""
+        measure = f"{REWARD}/{column}" if column else REWARD
+        if measure in stored.get("unscored", {}).get(policy, ()) and measure not in stored["win_rates"].get(
+            policy, [measure]
+        ):
+            return {}
         return _known(prompts, prompt_means(rows, policy, column, len(prompts), stored["samples_per_prompt"]), weight)
 
     def totals(policy: str) -> dict[Prompt, float]:

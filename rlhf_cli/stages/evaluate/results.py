@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -36,13 +36,18 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
     first = candidates[0]
     stats = {candidate.name: candidate.reward_stats for candidate in candidates if candidate.reward_stats}
     origins = {candidate.name: origin for candidate in candidates if (origin := origin_of(candidate.name))}
+    wins = compare_policies(config.reward.sources, measures(config), candidates)
+    policies = {
+        candidate.name: metrics_of(config, candidate, first, wins["win_rates"].get(candidate.name, ()))
+        for candidate in candidates
+    }
     return {
         "version": VERSION,
         "prompts": len(first.questions.prompts),
         "samples_per_prompt": config.evaluate.samples_per_prompt,
-        "policies": {candidate.name: metrics_of(config, candidate, first) for candidate in candidates},
+        "policies": policies,
         "origins": {name: {"run_dir": str(run_dir), "step": step} for name, (run_dir, step) in origins.items()},
-        **compare_policies(config.reward.sources, measures(config), candidates),
+        **wins,
     } | ({"reward_stats": stats} if stats else {})
 
 
@@ -71,8 +76,14 @@ def prompt_means(scores: np.ndarray) -> np.ndarray:
     return means
 
 
-def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -> dict[str, float]:
-    """Return a policy's metrics, with errors over prompts. distinct_2 counts the first response to each prompt."""
+def metrics_of(
+    config: EvaluateConfig, candidate: Candidate, first: Candidate, decided: Container[str]
+) -> dict[str, float]:
+    """Return a policy's metrics, with errors over prompts. distinct_2 counts the first response to each prompt.
+
+    Args:
+        decided: The measures that get a gain, since unscored responses cannot reverse the comparison with `first`.
+    """
     settings, samples, metrics = config.evaluate, candidate.samples, dict[str, float]()
 
     def add(name: str, values: Any) -> None:
@@ -82,7 +93,7 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
 
     for name, measure in measures(config).items():
         add(name, candidate.values(measure))
-        if candidate is not first:
+        if name in decided:
             add(GAIN + name.removeprefix(REWARD), candidate.leads(first, measure))
     for source, name in zip(config.reward.sources, source_names(config.reward.sources), strict=True):
         if source.weight == 0:  # how often it orders two responses as the reward does

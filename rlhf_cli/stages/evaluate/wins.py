@@ -44,14 +44,18 @@ def compare_policies(
                 rates[name] = rate | (candidate.agreement if name == JUDGE else {})
             elif share.size:
                 reason = f"{np.isnan(share).mean():.1%} of its comparisons lack a score, which could reverse it"
-                notify("unscored", f"{candidate.name} has no win rate by {name}: {reason}", subject=f"wins by {name}")
+                notify(
+                    "unscored",
+                    f"{candidate.name} has no gain or win rate by {name}: {reason}",
+                    subject=f"wins by {name}",
+                )
     return {"win_rates": win_rates, "unscored": unscored}
 
 
 def safe_win_rate(shares: np.ndarray) -> dict[str, float] | None:
     """The `win_rate` of shares, (N, M), or None if the NaN among them could decide which side wins.
 
-    Missing comparisons count against the winner. The interval covers that all are lost, and that all are won.
+    Missing comparisons count as losses. The interval also covers that all of them are won.
     """
     is_known = ~np.isnan(shares)
     if not is_known.any():
@@ -59,8 +63,7 @@ def safe_win_rate(shares: np.ndarray) -> dict[str, float] | None:
     worst, best = (win_rate(np.where(is_known, shares, fill).mean(1)) for fill in (0.0, 1.0))
     if worst["rate"] < 0.5 < best["rate"]:
         return None
-    rate = worst["rate"] if worst["rate"] >= 0.5 else best["rate"]
-    return {"rate": rate, "low": worst["low"], "high": best["high"]}
+    return worst | {"high": best["high"]}
 
 
 def _graded_prompts(sources: Sequence[RewardSourceConfig], measure: str, candidates: Sequence[Candidate]) -> np.ndarray:

@@ -655,3 +655,13 @@ def test_a_click_hides_a_run_in_a_browser(tmp_path):
         assert seen() == ([marks[0], 0], ["a"], [False, True])
         label.click()
         assert seen() == (marks, rows, struck)
+
+
+@pytest.mark.parametrize("wins", [{}, {"reward": {"rate": 0.5, "low": 0.1, "high": 1}}])
+def test_an_evaluation_that_gives_no_win_rate_gives_no_gain(wins, tmp_path, monkeypatch):
+    start = supervised(tmp_path / "sft")
+    run = with_model(trained(tmp_path / "a", SMALL, model={"path": str(start)}))
+    path = compared({start: ZERO, run: LARGE}) / "evaluation.json"
+    undecided = {"unscored": {str(start): {"reward": 0}, str(run): {"reward": 2}}, "win_rates": {str(run): wins}}
+    write_json(path, json.loads(path.read_text()) | undecided)
+    assert ("in reward (gold/reward.py" in words(first_screen(tmp_path, monkeypatch))) == bool(wins)
