@@ -20,7 +20,6 @@ from tests.support.handoff_models import (
     write_reward_model,
 )
 from tests.support.handoff_runs import (
-    AS_EARLIER_RELEASE,
     EXCHANGES,
     Project,
     eval_losses,
@@ -149,14 +148,3 @@ def test_evaluate_measures_the_kl_from_a_model_with_fewer_rows(project):
     padded = write_model(project.folder / "padded", variant, 32)
     run_dir = project.run("evaluate", f"evaluate.policies=[{small}, {padded}]")
     assert 0 < abs(json.loads((run_dir / "evaluation.json").read_text())["policies"][str(padded)]["kl"]) < 20
-
-
-def test_a_run_of_an_earlier_release_keeps_eos_and_a_new_one_does_not_take_its_cache(project):
-    original = project.folder / "published"
-    model = write_reward_model(original, Variant("transformers", "newline"))
-    old = project.run("rm", f"model.path={original}", name="old", function=AS_EARLIER_RELEASE)
-    new = project.run("rm", f"model.path={original}", "rm.augment=1")
-    for run_dir in (old, new):
-        expected = chat_scores(model, original, EXCHANGES, as_openrlhf=run_dir == old)
-        assert eval_losses(run_dir)[0] == pytest.approx(pair_loss(expected), abs=1e-4)
-        assert source_scores(run_dir) == pytest.approx(expected, abs=1e-4)

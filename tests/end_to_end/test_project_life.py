@@ -230,6 +230,7 @@ def test_a_checkpoint_becomes_a_model_between_two_moves(release, moved):
 def test_an_adapter_takes_only_its_own_base(release, tmp_path):
     original = tmp_path / "original"
     unpack(release, original)
+    shutil.rmtree(original / "runs/export", ignore_errors=True)  # the same model, which would serve as the base
     copy = shutil.copytree(original, tmp_path / "copy")
     adapters = [copy / "runs/rm", shutil.copytree(copy / "runs/rm/model", copy / "runs/rm/last_policy")]
     assert {find_readable(str(adapter)).base for adapter in adapters} == {str(copy / "runs/sft/model")}

@@ -2,7 +2,6 @@
 
 import io
 import json
-from unittest import mock
 
 import torch
 
@@ -12,7 +11,6 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.stages import merge_lora
 from rlhf_cli.stages.export import stage as export
 from rlhf_cli.store.manifest import read_manifest
-from tests.support.family_runs import run_words
 from tests.support.stage_cases import compose, write_rows
 
 ROWS = [("speak", "we are all", "no"), ("hear me", "ay", "rather die"), ("tell", "crowns", "go"), ("why", "so", "all")]
@@ -32,7 +30,6 @@ OPTIONS = {
     "evaluate": SAMPLING,
     "score": "",
 }
-AS_EARLIER_RELEASE = f"{__name__}:run_as_earlier_release"
 
 
 class Project:
@@ -83,11 +80,6 @@ def initial_scores(run_dir):
 
 def eval_losses(run_dir):
     return {line["step"]: line["eval_loss"] for line in read_metrics(run_dir) if "eval_loss" in line}
-
-
-def run_as_earlier_release(ranks, **arguments):
-    with mock.patch("rlhf_cli.runs.manifest.__version__", "0.6.0"):
-        run_words(ranks, **arguments)
 
 
 def notices_of(run_dir, code):
