@@ -504,8 +504,9 @@ def test_score_computes_its_stored_parts_again(rlhf):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("evaluate"))
-def test_an_evaluation_computes_its_stored_scores_again(rlhf, name):
+def test_an_evaluation_reuses_its_responses(rlhf, release, name):
     run_dir = Path("runs", name)
+    responses = {path: path.read_bytes() for path in run_dir.glob(".parts/*/written_*")}
     before = json.loads((run_dir / "evaluation.json").read_text())
     (run_dir / "responses.jsonl").unlink()
     for path in run_dir.glob(".parts/*/made.json"):
@@ -516,6 +517,8 @@ def test_an_evaluation_computes_its_stored_scores_again(rlhf, name):
     rlhf(name)
 
     assert max(row["score"] for row in rows_of(run_dir / "responses.jsonl")) < 50
+    if not is_before(release, "0.6.0"):  # earlier responses were stored by the paths of their inputs
+        assert {path: path.read_bytes() for path in run_dir.glob(".parts/*/written_*")} == responses != {}
     after = json.loads((run_dir / "evaluation.json").read_text())
     assert after.keys() >= before.keys()
     assert after["policies"]["runs/raft"].keys() >= before["policies"]["runs/raft"].keys()

@@ -14,11 +14,12 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.prompts import open_row
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import ConfigError, DataError, RunFailed
-from rlhf_cli.options.schema import RewardConfig, SourceConfig, build
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, SourceConfig, build, to_dict
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.function.conventions import detect_convention, read_parameters
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, TrainerState
+from rlhf_cli.training.run.result_key import result_key
 
 QUESTION = {"prompt": "Capital of Peru?", "answer": "Lima"}
 CHAT = {"prompt": [{"role": "user", "content": "Capital of Peru?"}], "answer": "Lima"}
@@ -350,6 +351,13 @@ def test_kwargs_reach_the_function_or_its_factory_in_place_of_a_column(signature
 def test_wrong_kwargs_are_rejected_when_the_source_is_opened(signature, name, advice):
     with pytest.raises(ConfigError, match=rf"sources\[0\]\.kwargs.*{advice}"):
         opened(f"def f({signature}): pass", kwargs={name: 3})
+
+
+def test_kwargs_and_include_prompt_enter_the_keys_of_stored_scores():
+    def key(**options):
+        return result_key(to_dict(RewardSourceConfig(type="function", **options)))
+
+    assert len({key(), key(kwargs={"timeout": 1}), key(kwargs={"timeout": 2}), key(include_prompt=True)}) == 4
 
 
 def test_open_reward_takes_kwargs():

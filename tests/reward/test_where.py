@@ -8,7 +8,7 @@ import pytest
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, DataError
-from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, build
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, build, to_dict
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.coverage import EVALUATED, ROWS, TRAINING, check_coverage, describe_coverage
 from rlhf_cli.reward.math.references import is_for_another_verifier
@@ -18,6 +18,7 @@ from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import matches
 from rlhf_cli.stages import score
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
+from rlhf_cli.training.run.result_key import result_key
 from tests.support.http_server import Server, completion, tagged, verdict
 from tests.support.notices import record_notices
 from tests.support.stage_cases import write_rows
@@ -190,3 +191,11 @@ def test_the_dry_run_finds_the_rows_of_each_source(tmp_path, capsys):
     score.dry_run(compose_stage("score", words).config, 1)
     shown = " ".join(capsys.readouterr().out.split())
     assert [part for part in ("7 of 307 rows", "300 of 307 rows", "up to 7,", " 1 for") if part not in shown] == []
+
+
+@pytest.mark.parametrize("kind", ["model", "math"])
+def test_stored_scores_keep_their_keys_without_where(kind):
+    source = to_dict(RewardSourceConfig(type=kind))
+    released = {name: value for name, value in source.items() if name not in ("where", "append_eos")}
+    assert result_key(source) == result_key(released)
+    assert result_key(source | {"where": {"n": 1}}) != result_key(source)

@@ -34,8 +34,7 @@ from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.models.policy import open_processor
-from rlhf_cli.options.schema import EvaluateConfig, ReadModelConfig, WritingConfig, to_dict
-from rlhf_cli.options.schema.effects import without_call_options
+from rlhf_cli.options.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
 from rlhf_cli.options.schema.source_types import GRADING
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import JUDGE
@@ -328,19 +327,22 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
 
     inputs = source_keys(run, [source.path for source in config.reward.sources]) if run.ranks.is_main else []
     reward = config.reward
-    options = [without_call_options(to_dict(config), "reward.sources"), reward.normalizes_models, reward.clip]
-    grading = [GRADING[source.type] for source in reward.sources]
+    options = to_dict(RewardConfig(reward.sources, reward.normalizes_models, reward.clip)) | {"batch_size": None}
+    grading: list[Any] = [GRADING[source.type] for source in reward.sources]
+    modes = [source.images for source in config.reward.sources]
+    if candidates[0].questions.has_images and "ignore" in modes:  # `result_key` omits every option of this name
+        grading.append(modes)
     for candidate in candidates:
         score = partial(score_texts, run, rewards, candidate.texts)
         if any(source.type == "judge" for source in config.reward.sources):
             scored = score()  # its verdicts are stored one by one, and the missing ones are requested again
         else:
-            scored = once(run, ["scores", candidate.folder.name, options, inputs, grading], score)
+            scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading], score)
         candidate.reward_stats = scored.get("stats", {})
         record_scores(config, candidate, scored["by_source"], candidates[0])
     apply_floor([candidate.evaluation for candidate in candidates if candidate.evaluation])
     totals = torch.cat([candidate.scores.total for candidate in candidates if candidate.scores])
-    if count := int(totals.isnan().sum()):  # also among stored scores
+    if count := int(totals.isnan().sum()):  # also among scores that an earlier release has stored
         notify("unscored", f"{count} of {len(totals)} responses are unscored", subject="responses")
 
 

@@ -17,7 +17,6 @@ from rlhf_cli.data.rows import ParsedRow
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import ScoreConfig, to_dict
-from rlhf_cli.options.schema.effects import neutral_options, without_call_options
 from rlhf_cli.options.schema.source_types import GRADING
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
@@ -32,12 +31,10 @@ PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together
 def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "") -> dict[str, Any]:
     """What the scores depend on. `images` is their digest."""
     values, sources = to_dict(run.config), run.config.reward.sources
-    data = values["data"] | dict.fromkeys(neutral_options(run.config.data))
-    reward = values["reward"] | {"sources": without_call_options(values, "reward.sources")}
     return {
         "grading": [GRADING[source.type] for source in sources],
-        "data": [*(entry["digest"] for entry in info), images],
-        "options": [data, reward],
+        "data": [entry["digest"] for entry in info] + ([images] if images else []),
+        "options": [values["data"], values["reward"]],
         "sources": source_keys(run, [source.path for source in sources]),
     }
 

@@ -40,6 +40,7 @@ from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.rollout.stops import kept_part
 from rlhf_cli.rollout.storage import (
     Row,
     open_to_append,
@@ -96,12 +97,20 @@ def responses_folder(
     settings, sampling = run.config.responses, run.config.generation
     place = input_digest(run, model.path) or model.path
     drawn = {name: value for name, value in schema.to_dict(sampling).items() if name not in ("engine", "vllm")}
-    options = [schema.to_dict(model) | {"path": place}, drawn | {"batch_size": None}, sampling.vllm.arguments]
+    options = [schema.to_dict(model) | {"path": place}, drawn | {"batch_size": None}]
+    if sampling.vllm.arguments:
+        options.append(sampling.vllm.arguments)
+    if any(map(kept_part, sampling.stop)):
+        options.append({"keeps_closing_tags": True})
     environment = run.config.environment
     if environment.is_enabled:
+        code = [Path(file).expanduser().read_bytes().hex() for file in environment.files.values()]
         names = ["path", "agent", *(f"tools[{number}].path" for number in range(len(environment.tools)))]
-        code = [code_key(run, f"environment.{name}") for name in names]
-        options.append(schema.to_dict(environment) | {"timeout": None, "max_concurrent": None, "code": code})
+        code += filter(None, (code_key(run, f"environment.{name}") for name in names))
+        described = schema.to_dict(environment) | {"timeout": None, "max_concurrent": None, "code": code}
+        if not environment.agent:
+            del described["agent"], described["extra_prompt_tokens"]
+        options.append(described)
     numbers = [settings.samples_per_prompt, settings.seed]
     sources = [prompt.source for prompt in questions.prompts]
     return open_unfinished(run, [questions.digest, sources, options, numbers], alone=alone)

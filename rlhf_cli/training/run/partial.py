@@ -7,7 +7,6 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,16 +15,18 @@ from rlhf_cli.common.notices import KEPT, kept_with, notify
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import ModelError
-from rlhf_cli.options.schema import public, to_dict
+from rlhf_cli.options.schema import to_dict
 from rlhf_cli.runs.input_files import code_digests, named_inputs, recorded_inputs
 from rlhf_cli.runs.variables import with_variable_values
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.base_record import digest_base
 from rlhf_cli.store.layout import PARTS, PARTS_VERSION, PARTS_VERSION_FILE
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.run.result_key import result_key
 from rlhf_cli.training.run.session import Run
 
 MADE = "made.json"
+FIRST_CODE = "code.json"  # in PARTS, see `code_key`
 
 T = TypeVar("T")
 
@@ -38,11 +39,10 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     """
     root = run.run_dir / PARTS
     by_content = _without_paths(made_from, _contents(run))
-    key = public(with_variable_values(by_content, to_dict(run.config)))
-    parts = root / sha256(json.dumps(key, sort_keys=True).encode()).hexdigest()[:16]
+    parts = root / result_key(with_variable_values(by_content, to_dict(run.config)))
     others = [path for path in root.glob("*") if path.is_dir() and path != parts]
     if alone and others:
-        notify("started_over", "the data, a model, a grader or rlhf has changed; discarding the partial results")
+        notify("started_over", "the data, a model or a grader has changed; discarding the partial results of this run")
         for other in others:
             shutil.rmtree(other)
     parts.mkdir(parents=True, exist_ok=True)
@@ -82,14 +82,22 @@ def input_digest(run: Run, path: str | None) -> str:
     return digest
 
 
-def code_key(run: Run, option: str) -> dict[str, str]:
-    """The part of a key that covers an option's Python file with the modules that it imports. Rank 0 only."""
-    return code_digests(recorded_inputs(run.run_dir, read_manifest(run.run_dir)), option)
+def code_key(run: Run, option: str) -> str:
+    """The part of a key that covers an option's Python file with the modules that it imports. Rank 0 only.
+
+    It is empty for the code that the run first saw.
+    """
+    digests = code_digests(recorded_inputs(run.run_dir, read_manifest(run.run_dir)), option)
+    path = run.run_dir / PARTS / FIRST_CODE
+    first = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
+    if digests and option not in first:
+        write_json(path, first | {option: digests})
+    return json.dumps(digests) if digests and first.get(option, digests) != digests else ""
 
 
-def source_keys(run: Run, paths: Sequence[str | None]) -> list[tuple[str, dict[str, str]]]:
-    """For the path of each reward source, the keys of its model and its code. Rank 0 only."""
-    return [(input_digest(run, path), code_key(run, f"reward.sources[{i}].path")) for i, path in enumerate(paths)]
+def source_keys(run: Run, paths: Sequence[str | None]) -> list[str]:
+    """For the path of each reward source, a key of its model or its code. Rank 0 only."""
+    return [input_digest(run, path) + code_key(run, f"reward.sources[{i}].path") for i, path in enumerate(paths)]
 
 
 def once(run: Run, made_from: Any, make: Callable[[], T]) -> T:
