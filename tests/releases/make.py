@@ -1,4 +1,4 @@
-"""Store tiny runs and the interface of a release for tests/compat/test_releases.py.
+"""Store tiny runs and the interface of a release for tests/releases/test_releases.py.
 
     python -m tests.releases.make RELEASE
 

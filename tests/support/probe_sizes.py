@@ -22,7 +22,7 @@ FULL_SIZE_IN = (
     "tests/training/supervised/test_outcome.py",
     # These resume or compare the runs of a release or of a real command, whose probes have the full size.
     "tests/commands/sweep/",
-    "tests/compat/",
+    "tests/releases/",
     "tests/end_to_end/test_cli.py",
     "tests/launch/",
     "tests/project/",
