@@ -1,6 +1,6 @@
 # @package _global_
 # GRPO (arXiv 2402.03300): eight responses per prompt, no critic, one epoch, and DAPO's clip-higher
-# (arXiv 2503.14476). Only a reward model or classifier gets a KL penalty.
+# (arXiv 2503.14476). Only a learned reward gets a KL penalty.
 ppo:
   advantage: grpo
   samples_per_prompt: 8

@@ -82,7 +82,7 @@ def _choose_for_branch(
     stored = StoredRun.open(parent).config
     sources = collect(type(config), stored)[0].reward.sources if stored["stage"] == config.stage else []
     options = STAGES[config.stage].options
-    if any(source.is_model and source.weight for source in sources):
+    if any(source.kind.is_learned and source.weight for source in sources):
         return _choose(config, set(options), is_grpo)
     defaults = {key: 0.0 if key == KL_COEF and is_grpo else attrgetter(key)(requested) for key in options}
     changed = {key for key, default in defaults.items() if attrgetter(key)(config) != default}

@@ -32,12 +32,17 @@ class Workload(NamedTuple):
 
     Attributes:
         fractions: Of the rows that each source applies to, by its name; 1 if it is missing.
+        held_out: The further responses of a training run's evaluations, which are scored singly.
     """
 
     responses: int
     group_size: int | None = None
     response_tokens: int | None = None
     fractions: Mapping[str, float] = {}
+    held_out: Workload | None = None
+
+    def num_scored(self, source: str) -> int:
+        return round(self.responses * self.fractions.get(source, 1.0))
 
 
 def try_on_prompt(
@@ -122,13 +127,20 @@ def _has_columns(source: RewardSource, text: ScoredText) -> bool:
 def describe_judge(source: JudgeSource, texts: Sequence[ScoredText], workload: Workload) -> str:
     """The requests, tokens and cost of a run, with the prompt lengths of the first texts."""
     size = workload.group_size or max(map(len, group_indices(texts)))
-    num_responses = round(workload.responses * workload.fractions.get(source.name, 1.0))
-    requests = math.ceil(num_responses / size) * source.requests_per_group(size)
-    compares = source.config.mode == "rank" and size > 1
-    lengths = [len(source.question(texts, i, i if compares else None).text) for i in range(len(texts))]
-    tokens = fmean(lengths) / CHARS_PER_TOKEN + (workload.response_tokens or 0) * (2 if compares else 1)
+    requests = math.ceil(workload.num_scored(source.name) / size) * source.requests_per_group(size)
+    num_held_out = workload.held_out.num_scored(source.name) if workload.held_out else 0
+
+    def tokens(compares: bool) -> float:
+        lengths = [len(source.question(texts, i, i if compares else None).text) for i in range(len(texts))]
+        return fmean(lengths) / CHARS_PER_TOKEN + (workload.response_tokens or 0) * (2 if compares else 1)
+
+    input_tokens = requests * tokens(source.config.mode == "rank" and size > 1)
+    if num_held_out:
+        input_tokens += num_held_out * tokens(compares=False)
+        requests += num_held_out
     has_images = source.config.images == "read" and any(text.images for text in texts)
-    return describe_requests(source.config, requests, tokens, has_images)
+    text = describe_requests(source.config, requests, input_tokens / max(1, requests), has_images)
+    return f"{text}; {num_held_out:,} of them are for the scheduled evaluations" if num_held_out else text
 
 
 def describe_requests(

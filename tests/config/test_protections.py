@@ -17,6 +17,7 @@ from tests.support.stored_runs import accepted_plan, take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
 MODEL = "reward.sources=[{path:org/rm}]"
+JUDGE = "reward.sources=[{type:judge,url:'http://localhost/v1',model:m}]"
 
 
 def shown(composed):
@@ -40,6 +41,12 @@ def protections(config):
         ("grpo reward.sources=[{type:math},{path:org/rm}]", (64, "initial", 0.04)),
         ("grpo reward.sources=[{type:classifier,path:org/mood,label:happy}]", (64, None, 0.04)),
         ("grpo reward.sources=[{type:classifier,path:org/mood,label:angry,weight:-1}]", (64, None, 0.04)),
+        (f"ppo {JUDGE}", (64, "initial", 0.05)),
+        (f"grpo {JUDGE}", (64, "initial", 0.04)),
+        (f"raft {JUDGE}", (64, None, 0)),
+        (f"ppo {JUDGE} ppo.kl_coef=0.05", (64, None, 0.05)),
+        (f"grpo {JUDGE} method=dapo", (64, None, 0)),
+        ("grpo reward.sources=[{type:math},{type:judge,url:'http://localhost/v1',model:m,weight:0}]", (0, None, 0)),
         ("grpo method=dapo", (64, None, 0)),
         ("ppo data.validation_split_percentage=0", (0, "initial", 0.05)),
         ("ppo data.eval_path=other.jsonl", (0, "initial", 0.05)),
@@ -81,6 +88,9 @@ def test_the_choice(command, expected):
         ("ppo ppo.ref=org/teacher", "fixed"),
         ("ppo conf=instructgpt_ptx ppo.ptx.data.path=text.jsonl", "fixed"),
         ("grpo", "proportional"),
+        (f"ppo {JUDGE}", "proportional"),
+        (f"grpo {JUDGE}", "proportional"),
+        (f"ppo {JUDGE} ppo.kl_coef=0.05", "fixed"),
         ("grpo reward.sources=[{type:math}]", "fixed"),
         ("grpo ppo.kl_coef=0.04", "fixed"),
         ("ppo method=dapo", "fixed"),
@@ -128,6 +138,16 @@ def test_a_run_of_an_earlier_release_keeps_its_fixed_coefficient(tmp_path, monke
     assert again.origin.chosen.lines.keys().isdisjoint({"kl_controller"})
     assert accepted_plan(Path("runs/ppo_evaluated"), again.values, "redo").state == "finished"
     assert again.fresh().config.ppo.kl_controller == "proportional"
+
+
+def test_a_stored_run_on_a_judge_stays_without_a_penalty(tmp_path, monkeypatch):
+    unpack("0.10.0", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    stage, *words = read_json("0.10.0", "commands.json")["grpo_judge"]
+    assert protections(api.compose(stage, [*words, "run_dir=runs/new"]))[1:] == ("initial", 0.04)
+    for command in words, [*words, "resume=redo"], ["conf=runs/grpo_judge/config.yaml"]:
+        config = api.compose(stage, command)
+        assert (*protections(config)[1:], config.ppo.kl_controller) == (None, 0, "fixed"), command
 
 
 def test_a_coefficient_on_another_scale_than_the_default_is_pointed_out():

@@ -412,6 +412,19 @@ def test_the_dry_run_estimates_and_sends_nothing_unless_asked(server):
     assert try_sources(opened(server.url, dry_run_request=True), texts("xx"), workload)[1][1] == "0.2 for q.jsonl:1"
 
 
+def test_the_estimate_adds_the_held_out_responses_which_are_graded_singly(server):
+    rewards = opened(server.url, mode="rank", max_tokens=10)
+    held_out = Workload(60, 1, 1000, {"judge": 0.5})
+    alone, evaluations, both = (
+        [
+            int(number.replace(",", ""))
+            for number in re.findall(r"\d[\d,]*", try_sources(rewards, texts("x"), each)[0][1])
+        ]
+        for each in (Workload(80, 4, 1000), held_out, Workload(80, 4, 1000, held_out=held_out))
+    )
+    assert both == [240 + 30, pytest.approx(alone[1] + evaluations[1], abs=1), 2700, 30]
+
+
 @pytest.mark.parametrize(
     ("options", "key"),
     [

@@ -23,8 +23,8 @@ PPO_MOMENTS = (
 # By option and command: a sentence in place of the rules' own, where several rules act together or none applies.
 SUMMARIES = {
     "ppo.kl_coef": {
-        "ppo": "0.05. With a reward model, that is per standard deviation of the first rewards",
-        "grpo": "0.04 in the loss with a reward model or classifier, otherwise 0",
+        "ppo": "0.05. With a reward model or judge, that is per standard deviation of the first rewards",
+        "grpo": "0.04 in the loss with a learned reward, otherwise 0",
     },
     "reward.moments": {"ppo": PPO_MOMENTS, "grpo": PPO_MOMENTS},
     "ppo.kl_in": {"ppo": ""},

@@ -53,7 +53,7 @@ def is_grpo_preset(values: dict[str, Any], is_shipped: bool) -> bool:
 
 
 def _learned_types(inputs: Inputs) -> set[str]:
-    return {source.type for source in inputs[SOURCES] if source.is_model and source.weight}
+    return {source.type for source in inputs[SOURCES] if source.kind.is_learned and source.weight}
 
 
 def _is_standardized(inputs: Inputs) -> bool:
@@ -86,14 +86,16 @@ def choose_held_out(inputs: Inputs) -> ChosenValues | None:
 
 def choose_normalization(inputs: Inputs) -> ChosenValues | None:
     """A classifier's score has a unit already, and next to no spread at first if its label is rare."""
-    if "model" not in _learned_types(inputs) or not all(map(inputs.is_unset, NORMALIZED)):
+    types = _learned_types(inputs) - {"classifier"}
+    if not types or not all(map(inputs.is_unset, NORMALIZED)):
         return None
     has_raw_coefficient = RAW_KL_COEF.name in inputs[PARENT] and not inputs.is_unset(KL_COEF)
     if _parents_values(inputs, NORMALIZATION) == NORMALIZED and not has_raw_coefficient:
         return ChosenValues(NORMALIZED, "as in the parent, so your options are on the normalized scale")
     if option := _on_raw_scale(inputs):
         return ChosenValues({NORMALIZE: False}, f"rewards keep their raw scale because of {option}")
-    return ChosenValues(NORMALIZED, "a reward model's scale is arbitrary")
+    owner = "reward model" if "model" in types else "judge"
+    return ChosenValues(NORMALIZED, f"a {owner}'s scale is arbitrary")
 
 
 def _on_raw_scale(inputs: Inputs) -> str | None:
@@ -206,7 +208,7 @@ HELD_OUT_PROMPTS = AutomaticRule(
     "held_out",
     RewardMaximizingConfig,
     Phase.CONFIG,
-    {HELD_OUT: "eval.num_prompts with a reward model or classifier, unless you hold out prompts otherwise"},
+    {HELD_OUT: "eval.num_prompts with a learned reward, unless you hold out prompts otherwise"},
     reads=(SOURCES, PARENT, PERCENTAGE, "data.eval_path", "data.eval_split", "eval.num_prompts"),
     choose=choose_held_out,
     stored_in=None,
@@ -216,7 +218,7 @@ NORMALIZATION = AutomaticRule(
     PpoConfig,
     Phase.CONFIG,
     {
-        NORMALIZE: "true with a reward model, unless you set an option on the reward's raw scale, such as ppo.kl_coef",
+        NORMALIZE: "true with a reward model or judge, unless you set an option on the raw scale, such as ppo.kl_coef",
         MOMENTS: "initial, together with the automatic reward.normalize=true",
     },
     reads=(SOURCES, PARENT, *SCALE_DEPENDENT),
@@ -228,7 +230,7 @@ GRPO_KL = AutomaticRule(
     PpoConfig,
     Phase.CONFIG,
     {
-        KL_COEF: "in GRPO, 0.04 with a reward model or classifier, otherwise 0",
+        KL_COEF: "in GRPO, 0.04 with a learned reward, otherwise 0",
         KL_IN: "loss, together with GRPO's automatic ppo.kl_coef=0.04",
         ESTIMATOR: "k3, together with GRPO's automatic ppo.kl_coef=0.04",
     },
@@ -250,7 +252,7 @@ KL_CONTROLLER = AutomaticRule(
     "kl_controller",
     PpoConfig,
     Phase.CONFIG,
-    {CONTROLLER: "proportional with a reward model or classifier, unless you set ppo.kl_coef or ppo.ref"},
+    {CONTROLLER: "proportional with a learned reward, unless you set ppo.kl_coef or ppo.ref"},
     reads=(*GRPO_KL.reads, ESTIMATOR, "ppo.ref"),
     choose=choose_controller,
     stored_in=None,

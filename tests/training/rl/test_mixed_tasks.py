@@ -83,6 +83,16 @@ def test_a_mixed_run_is_evaluated_on_one_task(ppo, run_on_ranks, tmp_path):
     assert {(row["by_source"]["model"], row["score"] is None) for row in responses} == {(None, False)}
 
 
+def test_the_dry_run_counts_a_judges_share_of_training_and_of_the_evaluations(ppo, tmp_path, capsys):
+    """It grades half of 4 × 16 training responses, and one held-out prompt in each of 3 evaluations."""
+    judge = f"type: judge, model: m, url: '{Server().url}', where: {{task: a}}"
+    words = [f"reward.sources=[{{{judge}}}, {{type: math, where: {{task: b}}}}]", "train.eval_every=2"]
+    dry_run(compose_stage("ppo", ppo.words(*words, *data(tmp_path, "ab", "abbb"))).config, 1)
+    shown = " ".join(capsys.readouterr().out.replace("│", " ").split())
+    assert "up to 35, with" in shown
+    assert "3 of them are for the scheduled evaluations" in shown
+
+
 def test_the_dry_run_counts_the_prompts_of_a_model_too(ppo, tmp_path, capsys):
     sources = f"reward.sources=[{{type: math, where: {{task: a}}}}, {{path: {ppo.reward}, where: {{task: [b, c]}}}}]"
     dry_run(compose_stage("ppo", ppo.words(sources, *data(tmp_path, "abcdef", "ab"))).config, 1)

@@ -1,4 +1,6 @@
-"""Judges and abstaining functions in GRPO and RAFT."""
+"""Judges and abstaining functions in PPO, GRPO and RAFT."""
+
+import math
 
 import pytest
 
@@ -56,6 +58,21 @@ def test_grpo_stops_when_the_credit_ends_and_resumes_as_if_it_had_not(server, ru
     ppo.run(tmp_path / "cut", *words)
     assert len(server.asked) == 1
     assert equal(weights(tmp_path / "whole", "model"), weights(tmp_path / "cut", "model"))
+
+
+def test_ppo_takes_its_scale_from_the_first_grades_that_differ(server, run_on_ranks, tmp_path):
+    """The first batch is graded 5 throughout, and the second half 2 and half 8."""
+    server.answers = [*[verdict(5)] * 16, *[verdict(2), verdict(8)] * 8, likes_e]
+    source = f'reward.sources=[{{type: judge, url: "{server.url}", model: m}}]'
+    words = [source, "ppo.num_iterations=3", "ppo.rollout_batch_size=16", "ppo.kl_coef=auto"]
+    Runs("ppo", tmp_path, run_on_ranks, num_held_out=0).run(tmp_path / "run", *words)
+    first, second, third = read_metrics(tmp_path / "run")
+    assert [line["reward/judge"] for line in (first, second)] == pytest.approx([0.5, 0.5])
+    std = 0.3 / math.sqrt(2)  # of all 32 grades
+    assert first["objective/scores"] == 0
+    assert third["objective/scores"] == pytest.approx((third["reward/judge"] - 0.5) / std, abs=1e-5)
+    assert [line["objective/kl_coef"] for line in (first, second, third)] == [0.05] * 3
+    assert all(tensor.isfinite().all() for tensor in weights(tmp_path / "run", "model").values())
 
 
 def test_raft_ranks_whole_groups_and_never_selects_an_unscored_response(server, run_on_ranks, tmp_path):

@@ -114,7 +114,7 @@ class DistillConfig(RlConfig):
     @property
     def num_scored(self) -> int:
         """Only evaluations are scored."""
-        return self.num_evaluations(self.eval.num_prompts) * self.eval.num_prompts
+        return 0
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()

@@ -303,7 +303,7 @@ class RlConfig(TrainingStageConfig, Options):
 
     @property
     def num_scored(self) -> int:
-        """How many responses the reward sources score in the whole run, for estimates of their cost."""
+        """How many responses the reward sources score apart from evaluations, for estimates of their cost."""
         return self.iterations.num_iterations * self.iterations.num_responses
 
     @property

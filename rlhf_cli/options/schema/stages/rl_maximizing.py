@@ -95,11 +95,6 @@ class RewardMaximizingConfig(RlConfig):
         return self.has_held_out
 
     @property
-    def num_scored(self) -> int:
-        num_prompts = self.eval.num_prompts if self.has_held_out else 0
-        return super().num_scored + self.num_evaluations(num_prompts) * num_prompts
-
-    @property
     def larger_groups(self) -> str | None:
         """Advice on how to get more responses to each prompt; None if responses are compared across prompts."""
         return None

@@ -132,17 +132,17 @@ def show_plan(
         warn_of_trained_rows(tax_text, ptx_text.train)
     rows += describe_tax_text(tax_text)
     format = response_format(*bundle[:2])
-    workload = Workload(
-        config.num_scored, config.iterations.group_size, config.generation.max_new_tokens, coverage[TRAINING].fractions
+    limit = config.generation.max_new_tokens
+    evaluations = None
+    if prompts.eval:
+        num_evaluated = config.num_evaluations(num_held_out) * num_held_out
+        evaluations = Workload(num_evaluated, 1, limit, coverage[EVALUATED].fractions)
+    training = Workload(
+        config.num_scored, config.iterations.group_size, limit, coverage[TRAINING].fractions, evaluations
     )
-    trials = try_on_prompt(rewards.subset(held_out_only=False), prompts.train, format, workload, episode)
-    if prompts.eval and any(source.held_out_only for source in rewards.config.sources):
-        workload = workload._replace(
-            responses=config.num_evaluations(num_held_out) * num_held_out,
-            group_size=1,
-            fractions=coverage[EVALUATED].fractions,
-        )
-        trials += try_on_prompt(rewards.subset(held_out_only=True), prompts.eval, format, workload, episode)
+    trials = try_on_prompt(rewards.subset(held_out_only=False), prompts.train, format, training, episode)
+    if prompts.eval and evaluations and any(source.held_out_only for source in rewards.config.sources):
+        trials += try_on_prompt(rewards.subset(held_out_only=True), prompts.eval, format, evaluations, episode)
     sources = rewards.describe(lambda: map(prompt_text, prompts.train), config.environment.is_enabled)
     rows += [*found.models, *tools, *sources.items(), *describe_coverage(coverage), *trials, *engine]
     rows += [(f"verdict on {name}", verdict) for name, verdict in stored_verdicts(config.reward)]
