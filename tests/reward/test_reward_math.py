@@ -181,6 +181,53 @@ def test_the_last_mark_decides(source, last):
 
 
 @pytest.mark.parametrize(
+    "remark",
+    [
+        "答：小明3天一共看了12页。",
+        "答：三年级有12人。",
+        "答え：1人あたり12個",
+        "**Answer:** After 3 days she has 12.",
+        "Checking the answer: 12 / 4 = 3 eggs.",
+        "This answer is between 3 and 20, as expected.",
+        "In dozens, the answer is approximately 3.",
+        "So the answer is (C).",
+    ],
+)
+def test_a_closing_remark_leaves_the_box(source, remark):
+    assert grade(source, *(answer(each, "\\boxed{12}\n" + remark) for each in ("12", "3"))) == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("response", "right", "wrong"),
+    [
+        (r"\boxed{-\text{\$}12}", ["-12"], ["12"]),
+        (r"\boxed{-\text{USD } 12}", [], ["12"]),
+        (r"\boxed{\mathrm{ln}\,2}", [r"\ln 2"], ["2"]),
+        (r"\boxed{\text{log } 2}", [r"\log 2"], ["2"]),
+        (r"\boxed{\frac{1}{2} mgh}", [r"\frac{mgh}{2}"], [r"\frac{1}{2} mgl", r"\frac{1}{2}"]),
+        (r"\boxed{\frac{1}{2} cup}", ["0.5"], []),
+        (r"\boxed{x \text{ or } 12}", [], ["12"]),
+        (r"\boxed{12 \text{ if } n \text{ is even, else } n}", [], ["12"]),
+        (r"\boxed{\text{The value of } x \text{ is } 12}", ["12"], []),
+        (r"\boxed{\text{half of } 12}", [], ["12"]),
+        (r"\boxed{\text{at least } 12}", [], ["12"]),
+        (r"\boxed{12 \text{ third graders}}", ["12"], []),
+        (r"\boxed{2 \text{ thirds}}", [], ["2"]),
+        ("Pupils who did not\n$$\\boxed{12}$$", ["12"], []),
+        (r"\[\boxed{7}\] or \[\boxed{12}\]", ["7, 12"], ["7", "12"]),
+        ("\\[\\boxed{7}\\]\nor\n\\[\\boxed{12}\\]", ["7, 12"], ["7", "12"]),
+        ("\\[\\boxed{7}\\]\nTherefore\n\\[\\boxed{12}\\]", ["12"], ["7"]),
+        (r"\boxed{1}, \boxed{1}, \boxed{2}", ["1, 1, 2"], ["1, 2"]),
+        (r"\boxed{12} or 12.5", [], ["12", "12.5"]),
+        (r"\boxed{12.5} or 13", [], ["12.5", "13"]),
+        ("The answer is 12\nor 7", [], ["12", "7"]),
+    ],
+)
+def test_every_part_of_an_answer_counts(source, response, right, wrong):
+    assert grade(source, *(answer(each, response) for each in right + wrong)) == [1] * len(right) + [0] * len(wrong)
+
+
+@pytest.mark.parametrize(
     ("reference", "right", "wrong"),
     [
         ("729 and 1000", "1000, 729", "1000"),
@@ -190,6 +237,14 @@ def test_the_last_mark_decides(source, last):
         ("2 & 3", "2, 3", "3"),
         ("negative 4", "-4", "4"),
         ("55 (pieces of drawing paper)", "55", "5"),
+        ("1200 pieces of drawing paper", "1200", "12"),
+        ("Solution is: $k=4$.", "k=4", "k=5"),
+        ("The solution is $x=1, y=2$.", "x=1, y=2", "2"),
+        ("The mode is $1 / 3$.", r"\frac{1}{3}", "3"),
+        *((f"{words}1200", "1200", "12") for words in ("Rs. ", "USD ", "Area: ", "The total is ", "约")),
+        ("共1200个", "1200", "12"),
+        ("half of 12", r"\text{half of } 12", "12"),
+        ("1, 1, 2", "2, 1, 1", "1, 2"),
         ("less than 5", r"\text{less than } 5", "5"),
         ("between 3 and 5", r"\text{between 3 and 5}", "3, 5"),
         ("3 hours 20 minutes", r"3 \text{ hours } 20 \text{ minutes}", "20"),
@@ -210,6 +265,15 @@ def test_a_reference_is_read_whole(source, reference, right, wrong):
         ("B is too small.\nAnswer : D) 12", "D"),
         ("I think that the correct option is D.", "D"),
         ("A is correct.", "A"),
+        (r"\boxed{\text{(B) } 20\ \text{J}}", "B"),
+        (r"\boxed{\text{D. Both A and B}}", "D"),
+        (r"\boxed{B} The answer is B because A is too small.", "B"),
+        (r"\boxed{B} No, the answer is C.", "C"),
+        (r"\boxed{B} The answer is B or C.", ""),
+        (r"\boxed{\text{(B) 20 or C}}", ""),
+        (r"\boxed{(A)\ 1, (B)\ 2}", ""),
+        (r"\boxed{AC, B}", ""),
+        (r"\boxed{x^2 + C}", ""),
         ("A car drives there.", ""),
         ("The answer is C or D.", ""),
         ("It is not D.", ""),

@@ -6,29 +6,27 @@ import re
 from collections.abc import Callable
 from itertools import pairwise
 
-from rlhf_cli.reward.math.notation import normalize, normalize_expression
+from rlhf_cli.reward.math.notation import DELIMITERS, FORMULA, after_group, normalize, normalize_expression
 from rlhf_cli.reward.math.numbers import as_number
-from rlhf_cli.reward.math.values import DELIMITERS, FORMULA, LETTER, NEGATION, Answer, read_letters, read_values, split
+from rlhf_cli.reward.math.values import CONJUNCTION, HAS_VALUE, LETTER, NEGATION, Answer, read_letters, read_values
 
 # Special tokens, GSM8K's calculator annotations, bold type, the numbers of steps, layout and empty boxes
 NOISE = re.compile(
     r"<\|\w+\|>|</s>|<<[^<>\n]*>>|(?<![\w)])\*\*|\*\*(?![\w(])|(?:Step|步骤|ステップ) \d+|第 \d+ 步"
-    r"|^[#* ]{0,9}\d\d?[.)]\** (?= *[^\s\d])"
+    r"|^[#* ]{0,9}\d\d?[.)]\** (?= *[^\s\d])|\n\n?(?=or\b)"
     r"|\\(?:begin|end)\{(?:align|eq|item)\w*\*?\}|\\boxed\{(?:[\s~]|\\[ ,;:!]|\\q?quad|(?:\\text)?\{\s*\})*\}",
     re.MULTILINE,
 )
 ENCLOSURE = re.compile(r"(?s)\\(?:boxed|fbox)(?:\s*\{| (\d+\b)|\Z)|<answer>((?:(?!<answer>).)*?)</answer>")
-BRACE = re.compile(r"\\.|[{}]", re.DOTALL)
-# At most two words stand between the boxes of a list: `\boxed{1}$ or $x = \boxed{2}`
+# Between the boxes of a list stand at most two words, or across lines a conjunction: `\boxed{1}$ or $x = \boxed{2}`
 PAD = r"(?:[ $,;、()]|\\[() ,]|\\q?quad|\\text\{|\}|\w(?:_\d)? ?=)*"
-BETWEEN_BOXES = re.compile(rf"{PAD}(?:[^\W\d]+{PAD}){{0,2}}")
-OR_A_NUMBER = re.compile(rf"{PAD}(?:or|或者?|还是|または|もしくは)[ $]*(-?\d+)[$).。]*(?:\n|\Z)")
+BETWEEN_BOXES = re.compile(rf"{PAD}(?:[^\W\d]+{PAD}){{0,2}}|(?:[\s$]|\\[][()]|{CONJUNCTION}|\w(?:_\d)? ?=)*")
+OR_A_NUMBER = re.compile(rf"{PAD}(?:or|或者?|还是|または|もしくは)[ $]*(-?\d+(?:\.\d+)?)[$).。]*(?:\n|\Z)")
 MARK = re.compile(
-    r"(?P<heading>####)|(?:(?i:answer\"?)|答案?|答え|正解) ?(?P<label>:)"
+    r"(?P<heading>####)|(?:(?i:answer\"?)|答案?|答え|正解) ?:"
     r"|(?i:\banswer is\b)|(?:答案|答え|正解) ?(?:应该?|就)?[是为為は]|故选"
 )
 OPENS_WITH_VALUE = re.compile(r"\W*(?:[^\W\d]+\W+)?(?:[\d$\\〔]|[A-J]\b|[a-z] ?[-+=^])")
-VALUE_IN_SENTENCE = re.compile(r"\$?([^\s$]+)\$?(?: [a-z]{2,}){2}")  # "18 dollars for 9 eggs" leaves a box of 18
 SENTENCE_END = re.compile(r"\n|(?<=。)|(?<=[.!?]) +(?![ a-z\d])")
 ARTICLE = re.compile(r"\bA (?!is\b)[a-z]")
 ASSIGNMENT = re.compile(r"(?<![\w^/*+-])([a-z])(?:_\{?\d\}?)? ?=")
@@ -37,10 +35,12 @@ ARITHMETIC = re.compile(r"(?<![\d.])\d+(?:\.\d+)?(?: ?(?:[-+*/×÷^]|\\times|\\c
 
 
 def read_reference(text: str) -> Answer:
-    """All of a reference, or the last mark of a worked solution."""
+    """All of a reference, or the last mark of a worked solution. Words may surround a single value or formula."""
     text = _plain(text)
     marked = _marked(text, read_values, is_reference=True)
-    return read_values(text if marked is None else marked, is_whole=True)
+    answer = read_values(text if marked is None else marked)
+    is_single = len(answer.values) == 1 or len(FORMULA.findall(text)) == 1
+    return answer if answer.is_bare or is_single else Answer(answer.text)
 
 
 def find_answer(response: str, reference: Answer) -> Answer:
@@ -93,7 +93,7 @@ def _marked(text: str, read: Callable[[str], Answer], is_reference: bool = False
     """The content of the last mark; "" if it is cut off or negated, and None if there is none.
 
     "Answer is", "Answer:" and `####` also occur in passing. So they count only if a value follows at once, or in the
-    last sentence; and there they replace a box only as a label with a single value.
+    last sentence; and they replace a box only with bare values that are not a calculation.
     """
     enclosed, start, end = _last_enclosed(text, read)
     if not is_reference and NEGATION.search(text[max(0, start - 40) : start]):
@@ -106,17 +106,15 @@ def _marked(text: str, read: Callable[[str], Answer], is_reference: bool = False
         line, _, below = text[mark.end() : end].lstrip(": \n").partition("\n")
         is_last = end == len(text) and not below
         end = mark.start()
-        if (first := VALUE_IN_SENTENCE.match(line)) and first[1] == enclosed:
-            break
+        if mark["heading"] and not is_last and not re.fullmatch(r"[-$\d.,/ ]+", line):
+            continue
         statement = line.rstrip("# !") if enclosed is None else SENTENCE_END.split(line)[0]
-        has_value = split(statement)[1] if read is read_values else LETTER.search(statement)
-        is_heading = mark["heading"] and not is_last and not re.fullmatch(r"[-$\d.,/ ]+", line)
-        if has_value and OPENS_WITH_VALUE.match(line) and not is_heading:
+        has_value = (HAS_VALUE if read is read_values else LETTER).search(statement)
+        if enclosed is not None:
+            if has_value and read(statement).is_bare and not re.search(r"\d", "".join(EQUALS.split(statement)[:-1])):
+                return statement
+        elif (has_value and OPENS_WITH_VALUE.match(line)) or (is_last and not SENTENCE_END.search(line.rstrip("。"))):
             return statement
-        if is_last and enclosed is None and not SENTENCE_END.search(line.rstrip("。")):
-            return statement
-        if is_last and mark["label"] and len(read(line).values) == 1:
-            return line
     return enclosed
 
 
@@ -132,7 +130,7 @@ def _last_enclosed(text: str, read: Callable[[str], Answer]) -> tuple[str | None
     end = 0
     position = 0
     while box := ENCLOSURE.search(text, position):
-        position = box.end() if box.lastindex else _after_brace(text, box.end())
+        position = box.end() if box.lastindex else after_group(text, box.end())
         if not position:
             return "", 0, len(text)
         content = box[box.lastindex] if box.lastindex else text[box.end() : position - 1]
@@ -147,16 +145,6 @@ def _last_enclosed(text: str, read: Callable[[str], Answer]) -> tuple[str | None
         end = position
     if "<answer>" in text[end:]:
         return "", 0, end
-    if contents and contents[-1].isdigit() and (other := OR_A_NUMBER.match(text[end : end + 40])):
+    if contents and as_number(contents[-1]) and (other := OR_A_NUMBER.match(text[end : end + 40])):
         contents.append(other[1])
-    return ", ".join(dict.fromkeys(contents)) if contents else None, start, end
-
-
-def _after_brace(text: str, start: int) -> int:
-    """The position after the brace that closes a box, or 0."""
-    depth = 1
-    for brace in BRACE.finditer(text, start):
-        depth += {"{": 1, "}": -1}.get(brace[0], 0)
-        if not depth:
-            return brace.end()
-    return 0
+    return ", ".join(contents if len(set(contents)) > 1 else contents[:1]) if contents else None, start, end

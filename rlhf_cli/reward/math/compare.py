@@ -71,10 +71,9 @@ def _compare_numbers(reference: str, answer: str) -> bool | None:
     given = as_number(answer)
     if expected is None or given is None:
         return None
-    if expected.is_percent == given.is_percent:
-        pairs = [(expected.value, given.value)]
-    else:  # 50% answers both "what percentage" and "what fraction"
-        pairs = [(expected.value, given.value), (_fraction(expected), _fraction(given))]
+    pairs = [(expected.value, given.value)]
+    if expected.is_percent != given.is_percent:  # 50% answers both "what percentage" and "what fraction"
+        pairs.append((_fraction(expected), _fraction(given)))
     if any(one == other for one, other in pairs):
         return True
     is_close = any(abs(one - other) < abs(one) / 1000 for one, other in pairs)

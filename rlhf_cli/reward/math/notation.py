@@ -25,6 +25,13 @@ OPERATORS = str.maketrans({"×": r"\times ", "·": r"\cdot ", "⋅": r"\cdot ", 
 SUPERSCRIPT = re.compile("[⁺⁻]?[⁰¹²³⁴⁵⁶⁷⁸⁹]+")
 SUBSCRIPT = re.compile("[₀-₉]+")
 FRACTION_SIGN = re.compile(r"(?:(?<=\d) )?([¼-¾⅐-⅞])")
+# Two prices, as in "$5 and $8", enclose no formula.
+FORMULA = re.compile(
+    r"(\$\$[^$]{1,2000}\$\$|\\\(.{1,500}?\\\)|\\\[.{1,2000}?\\\]"
+    r"|(?<!\\)\$(?!\d[^$\n]{0,500}? [a-z]{2,} )[^$\n]{1,500}(?:\\\$[^$\n]{1,99})?(?<!\\)\$(?!\d))",
+    re.DOTALL,
+)
+DELIMITERS = re.compile(r"\A(?:\$+|\\.)|(?:\$+|\\.)\Z")
 START = r"(?<![\w.])"  # of a number
 
 THOUSANDS = re.compile(r"(?<=\d)(?:\{,\} ?|,\\! ?|\\,|[\u2009\u202f'])(?=\d{3}(?!\d))")
@@ -58,6 +65,7 @@ ORDINAL = re.compile(r"(?<=\d)\^\{?\\(?:text|mathrm)\{(?:st|nd|rd|th)\}\}?")
 ROOT = re.compile(r"(?<![\\A-Za-z])(?:math\.)?(?:sqrt|cbrt)(?= ?[({\d])|[√∛∜]|\\sqrt(?= ?(?:\(|\d[\d.]))")
 ROOT_INDEX = {"cbrt": "[3]", "∛": "[3]", "∜": "[4]"}
 RADICAND = re.compile(r" ?(?:(-?\d+(?:\.\d+)?|\\pi|[A-Za-z])|([({]))")
+BRACKET = re.compile(r"\\.|[(){}]", re.DOTALL)
 ODD_ROOT_OF_NEGATIVE = re.compile(r"(\\sqrt\[[3579]\])\{-(\d+(?:\.\d+)?)\}")
 
 # math-verify adds numbers that stand side by side, as if they were a mixed number: `1 2 3` is 6 and `2(3)` is 5.
@@ -75,6 +83,7 @@ def normalize(text: str) -> str:
     text = re.sub(r"(?<!\w)\u2013(?=[\d\\])", "-", text)  # an en dash as a minus sign
     text = re.sub(r"(?i)\b(?:negative|minus) (?=\d)", "-", text)
     text = re.sub(r"(?<=\d) ?(\\text\{)? \(?(?:in )?base (\d+)\)?(?(1)\})", r"_{\2}", text)
+    text = re.sub(r"\\(?:text|mathrm)\{ ?(ln|sin|cos|tan|log|exp) ?\}(?= ?[\d(_^\\])", r"\\\1 ", text)
     text = THOUSANDS.sub("", text)
     text = SPACED_THOUSANDS.sub(_digits, text)
     text = re.sub(r"(?<=\d)\{,\}(?=\d)", ".", text)
@@ -103,6 +112,17 @@ def normalize_expression(text: str) -> str:
 def with_commas(text: str) -> str:
     """Make a list of numbers that stand side by side."""
     return SIDE_BY_SIDE.sub(lambda match: match[1] or f"{match[2]}, ", text)
+
+
+def after_group(text: str, start: int) -> int:
+    """The position after the bracket that closes the parenthesis or brace before `start`, or 0."""
+    steps = {"(": 1, ")": -1} if text[start - 1] == "(" else {"{": 1, "}": -1}
+    depth = 1
+    for bracket in BRACKET.finditer(text, start):
+        depth += steps.get(bracket[0], 0)
+        if not depth:
+            return bracket.end()
+    return 0
 
 
 def _digits(match: re.Match[str]) -> str:
@@ -145,19 +165,9 @@ def _with_latex_roots(text: str) -> str:
         radicand = RADICAND.match(text, root.end())
         if radicand is None:
             continue
-        end = radicand.end() if radicand[1] else _after_group(text, radicand.start(2))
-        if end is not None:
+        end = radicand.end() if radicand[1] else after_group(text[: root.end() + 500], radicand.end())
+        if end:
             inside = radicand[1] or text[radicand.end() : end - 1]
             index = ROOT_INDEX.get(root[0].removeprefix("math."), "")
             text = rf"{text[: root.start()]}\sqrt{index}{{{inside}}}{text[end:]}"
     return text
-
-
-def _after_group(text: str, start: int) -> int | None:
-    """The position after the bracket that closes the one at `start`."""
-    depth = 0
-    for position, character in enumerate(text[start : start + 500], start):
-        depth += (character in "({") - (character in ")}")
-        if not depth:
-            return position + 1
-    return None

@@ -12,24 +12,20 @@ NUMBER = re.compile(
     r"(?:\\times10\^\{(-?[0-9]{1,4})\})?"  # power of ten
     r"(?: ?(%|percent\b))?(?: ?(?:°|\^\{?\\circ\}?) ?[CF]?)?((?: .*)?)"  # percent, degrees, words
 )
-SCIENTIFIC = re.compile(r"-?[0-9]+(?:\.[0-9]+)?e[-+]?[0-9]{1,3}")
 TEXT_COMMAND = re.compile(r"\\(?:text\w*|mathrm|mathbf|mbox)\{([^{}]*)\}")
 UNIT = re.compile(
     r"(?:[A-Za-z]{3,}|[ckm][gml]|[gmlshL](?!\^)|mL|ft|lb|oz|hr|in|sq|[ap]m|[AP]M|a(?= ))"
     r"(?:[ /-][A-Za-z]+)*(?:\^[23])?"
 )
 SCALES = {"hundred": 100, "thousand": 10**3, "million": 10**6, "billion": 10**9, "trillion": 10**12}
-# Words that change the value of the number before them
+# Words that change the value of a number beside them, unless they describe a noun, as in "12 third graders"
 NOT_A_UNIT = re.compile(
     r"\b(?:pi|and|or|not|plus|minus|over|divided|squared|cubed|factorial|root|sqrt|sin|cos|tan|log|exp|abc|xyz|dozen"
-    r"|half|halves|thirds?|fourths?|fifths?|sixths?|sevenths?|eighths?|ninths?|tenths?|theta|alpha|beta)\b"
+    r"|halves|(?:half|third|fourth|fifth|sixth|seventh|eighth|ninth|tenth)(?:s|(?![ -](?!of\b)\w))|theta|alpha|beta)\b"
 )
 BASE_NAMES = {"two": 2, "three": 3, "four": 4, "five": 5, "six": 6, "seven": 7, "eight": 8, "nine": 9, "ten": 10}
 PREFIXES = {"0b": 2, "0o": 8, "0x": 16}
-NUMERAL = re.compile(
-    r"(-?(?:[0-9][0-9a-f.]*|[a-f][0-9a-f]+))"
-    rf"(?:(?:_(?:base)?|(?:in)?base)([0-9]{{1,2}}|{'|'.join(BASE_NAMES)}))?"
-)
+NUMERAL = re.compile(rf"(-?(?:[0-9][0-9a-f.]*|[a-f][0-9a-f]+))(?:_(?:base)?([0-9]{{1,2}}|{'|'.join(BASE_NAMES)}))?")
 
 
 class Number(NamedTuple):
@@ -44,8 +40,6 @@ def as_number(text: str) -> Number | None:
     True
     """
     text = TEXT_COMMAND.sub(r" \1", text)
-    if SCIENTIFIC.fullmatch(text):
-        return Number(Decimal(text))
     text = re.sub(r"\\[!,; ]|~", " ", text).replace("\\$", "$").replace("\\%", "%")
     number = NUMBER.fullmatch(" ".join(text.split()).removesuffix("."))
     if number is None:
@@ -63,7 +57,7 @@ def as_number(text: str) -> Number | None:
 
 
 def as_numeral(text: str) -> tuple[str, int | None] | None:
-    """The digits and the base, if given, of `52_8`, `52 (base 8)`, `0o52` or `52`."""
+    """The digits and the base, if given, of `52_8`, `52_{eight}`, `0o52` or `52`."""
     text = re.sub(r"\\[ ,;]|[\s{}()]", "", TEXT_COMMAND.sub(r"\1", text)).lower()
     if text[:2] in PREFIXES:
         text = f"{text[2:]}_{PREFIXES[text[:2]]}"

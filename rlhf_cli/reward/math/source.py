@@ -126,7 +126,9 @@ class MathSource:
 
 def _pairs(reference: Answer, answer: Answer) -> list[tuple[Value, Value]]:
     """What has to be equal: two lists as wholes, or else a single value and each value of the answer."""
-    if not reference.values or not answer.values:
+    has_several = any(SEVERAL_VALUES.search(each.text) for each in reference.values + answer.values)
+    is_miscounted = len(reference.values) not in (1, len(answer.values)) and not has_several
+    if not reference.values or not answer.values or is_miscounted:
         return []
     expected, given = (
         Value(", ".join(each.text for each in side.values), side.values[-1].unit) for side in (reference, answer)

@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Callable
 
 from rlhf_cli.reward.math.cjk.numerals import ARABIC, UNIT_SCALE, with_digits
-from rlhf_cli.reward.math.cjk.words import HAN, KATAKANA, LETTERS, has_cjk
+from rlhf_cli.reward.math.cjk.words import CJK, HAN, KATAKANA, LETTERS
 
 Rewrites = list[tuple[str, str | Callable[[re.Match[str]], str]]]
 
@@ -51,7 +51,7 @@ VALUES: Rewrites = [
 
 def in_english(text: str) -> str:
     """A text in which English rules find the values. Its other words stay, with spaces around them."""
-    if not has_cjk(text):
+    if not CJK.search(text):
         return text
     text = _rewritten(THOUSANDS.sub(",", text).translate(SYMBOLS), MARKUP)
     text = _rewritten(with_digits(text), VALUES)

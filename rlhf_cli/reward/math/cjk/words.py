@@ -23,7 +23,3 @@ CHANGES_NUMBER = re.compile(
     r"(?:多(?![少いくか])|余|あまり|半|[強弱]|[或及]?以[上下内外]|未満|より[大小]|(?:では|じゃ)(?:な|ありま))"
     r"|[的の](?:倍数|一半|半分|[平立]方|[二三四五]次|[二三]乗|倒数|逆数|相反数|因数|[约約]数|绝对值|阶乘|階乗)"
 )
-
-
-def has_cjk(text: str) -> bool:
-    return not text.isascii() and CJK.search(text) is not None
