@@ -49,7 +49,7 @@ def aqua(data: Path) -> Iterator[Case]:
 
 
 def college_math(data: Path) -> Iterator[Case]:
-    """For each reference that lists different values: a box with all of them, and a box with only the last."""
+    """For each list of different values without other words: a box with all of them, and a box with only the last."""
     for row in rows(data / "college_math/test.jsonl"):
         plain = row["answer"].replace("$", "").strip().rstrip(" .")
         values = re.split(", | and | or ", plain)
@@ -57,6 +57,15 @@ def college_math(data: Path) -> Iterator[Case]:
         if is_list and all(len(re.findall(r"[(\[{]", each)) == len(re.findall(r"[)\]}]", each)) for each in values):
             yield Case(rf"\boxed{{{', '.join(values)}}}", [row["answer"]], [])
             yield Case(rf"\boxed{{{values[-1]}}}", [], [row["answer"]])
+
+
+def college_math_in_words(data: Path) -> Iterator[Case]:
+    """For each reference with words around one formula and no other number: a box with the formula."""
+    for row in rows(data / "college_math/test.jsonl"):
+        parts = row["answer"].split("$")
+        words = " ".join(parts[::2])
+        if len(parts) == 3 and NOT_A_VALUE.search(words.strip()) and not NUMBER.search(words):
+            yield Case(rf"\boxed{{{parts[1]}}}", [row["answer"]], [])
 
 
 def qwen(data: Path) -> Iterator[Case]:
@@ -81,7 +90,8 @@ def main() -> None:
         "GSM8K, ####": gsm8k(options.data, "\n#### ANSWER"),
         "GSM8K, unmarked": gsm8k(options.data, ""),
         "AQuA": aqua(options.data),
-        "CollegeMath": college_math(options.data),
+        "CollegeMath, lists": college_math(options.data),
+        "CollegeMath, in words": college_math_in_words(options.data),
         "MATH": qwen(options.data),
     }
     for name, generator in datasets.items():
