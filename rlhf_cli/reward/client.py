@@ -29,7 +29,7 @@ MAX_PAUSE_SECONDS = 30  # between tries, when the server names no time
 MAX_BODY_BYTES = 16 << 20
 SHOWN_CHARS = 200  # of a body, in a message
 MIN_SECRET_CHARS = 4  # longer than a status code
-REFUSALS = (400, 413, 422, 451)  # of one request's content, such as a filtered or overlong prompt
+REFUSALS = (400, 413, 422)  # of one request's content, such as a filtered or overlong prompt
 MODERATION = re.compile(rb"moderat|flagged|content.(?:filter|policy)", re.IGNORECASE)  # some gateways refuse with 403
 ECHO_CHARS = 16  # beside a word, which show that an error has it from the request
 # The data of a data URI, or a PNG or JPEG file in base64 without one. JSON may escape its slashes.
@@ -198,7 +198,8 @@ class JsonServer:
             pause = response.headers.get("Retry-After", "")  # seconds, or a date, which rate limits do not use
             seconds = math.ceil(float(pause)) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", pause) else 0
             raise Transient(text, seconds)
-        if status in (*REFUSALS, HTTPStatus.FORBIDDEN) and _names_filter(content, body):
+        is_filtered = status in (*REFUSALS, HTTPStatus.FORBIDDEN) and _names_filter(content, body)
+        if is_filtered or status == HTTPStatus.UNAVAILABLE_FOR_LEGAL_REASONS:
             raise Blocked(f"{self.who} blocked the request: {text}", content)
         if status in REFUSALS:
             raise Refused(f"{self.who} refused the request: {text}", content)

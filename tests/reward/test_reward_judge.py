@@ -112,8 +112,9 @@ def test_a_truncated_reply_is_not_paid_for_again(server):
     assert scores(opened(server.url), texts("x")) == [None]
 
 
-def test_the_schema_is_dropped_only_for_a_server_that_rejects_it(server):
-    server.answers = [lambda request: (400, "no") if "response_format" in request else by_length(request)]
+@pytest.mark.parametrize("rejection", [(400, "no"), (500, "1 validation error in ('body', 'response_format')")])
+def test_the_schema_is_dropped_only_for_a_server_that_rejects_it(server, rejection):
+    server.answers = [lambda request: rejection if "response_format" in request else by_length(request)]
     assert scores(opened(server.url, parallel=1), texts("x", "xx")) == [0.1, 0.2]
     assert ["response_format" in request for request in server.asked] == [True, False, False]
     server.answers = [refusing("long", TOO_LONG)]
@@ -143,6 +144,7 @@ def test_a_question_that_the_server_has_cut_has_no_verdict(server, response, num
     [
         FILTERED,
         (403, "Your input was flagged"),
+        (451, "no"),
         {"error": {"code": 403, "message": "flagged by moderation"}},
         {"choices": [{"message": {"role": "assistant"}, "finish_reason": "content_filter"}]},
         completion(NINE, "content_filter: PROHIBITED_CONTENT"),
@@ -162,6 +164,23 @@ def test_an_error_that_repeats_the_response_is_no_filter(server):
     assert scores(opened(server.url), texts(response)) == [None]
 
 
+@pytest.mark.parametrize("status", [400, 403])
+def test_a_response_cannot_hide_a_filter_by_its_words(server, status):
+    server.answers = [refusing("poison", (status, '{"error": {"message": "Your prompt was flagged by moderation."}}'))]
+    assert scores(opened(server.url), texts("poison in moderation", "flagged poison", "x")) == [0, 0, 0.1]
+
+
+@pytest.mark.parametrize("reply", [completion(""), completion("", "insufficient_system_resource")])
+def test_empty_replies_are_waited_out_for_ten_minutes(server, reply):
+    rewards = opened(server.url, retries=0)
+    assert scores(rewards, texts("x")) == [0.1]
+    seconds = []
+    rewards.sources[0].judge.sleep = seconds.append
+    server.answers = [lambda request: reply if sum(seconds) < 590 else by_length(request)]
+    assert scores(rewards, texts("xx")) == [0.2]
+    assert sum(seconds) == 600
+
+
 def test_a_blocked_response_loses_its_comparisons(server):
     """The judge itself would prefer the longer ones."""
     server.answers = [refusing("poison", FILTERED)]
@@ -173,7 +192,12 @@ def test_a_blocked_response_loses_its_comparisons(server):
 
 
 @pytest.mark.parametrize(
-    "reply", [NO_CREDIT, (403, "Your account was flagged"), completion(""), completion("", "abort")]
+    "reply",
+    [
+        NO_CREDIT,
+        (403, "Your account was flagged"),
+        *(completion("", end) for end in ("stop", "abort", "content_filter")),
+    ],
 )
 def test_a_judge_that_stops_giving_verdicts_fails_the_same_batch(server, tmp_path, reply):
     def start():

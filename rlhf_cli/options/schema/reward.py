@@ -153,7 +153,9 @@ class RewardSourceConfig(Options):
         " the built-in one",
     )
     temperature: float | None = opt(None, "judge: sampling temperature; null = the server's default", ge=0)
-    max_tokens: int | None = opt(None, "judge: maximum tokens per verdict, reasoning included; null = no limit", ge=1)
+    max_tokens: int | None = opt(
+        None, "judge: maximum tokens per verdict, reasoning included; null = no limit", ge=1, affects_result=False
+    )
     reasoning_effort: str | None = opt(None, "judge: passed to reasoning models, e.g. low; null = the server's default")
     parallel: int = opt(32, "judge: concurrent requests, in total over all ranks", before=8, ge=1, affects_result=False)
     price: list[float] | None = opt(

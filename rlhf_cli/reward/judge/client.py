@@ -18,7 +18,7 @@ from rlhf_cli.common.words import count_words, split_words
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig
-from rlhf_cli.reward.client import MAX_WAIT_SECONDS, Blocked, JsonServer, Refused
+from rlhf_cli.reward.client import MAX_WAIT_SECONDS, Blocked, JsonServer, Refused, Transient
 from rlhf_cli.reward.judge.prompts import Question, Task, grading_question, read_verdict, response_format
 from rlhf_cli.reward.source import Progress, Stats
 
@@ -172,6 +172,14 @@ class Judge(JsonServer):
             case {"choices": [{"message": dict() | None} | {"finish_reason": str()}, *_]}:
                 return dict(body)
         raise RunFailed(f"{self.who} must return a chat completion, got {shown}")
+
+    def _post(self, body: bytes) -> bytes:
+        try:
+            return super()._post(body)
+        except Transient as failure:  # llama-cpp-python rejects a parameter with HTTP 500
+            if "response_format" in str(failure) and b'"response_format":' in body:
+                raise Refused(f"{self.who} refused the request: {failure}", b"") from failure
+            raise
 
     def is_empty(self, content: bytes) -> bool:
         with suppress(ValueError, RecursionError, AttributeError):

@@ -130,8 +130,8 @@ def read_verdict(reply: str, field: str | None) -> str | None:
     final_answer = split_reasoning(reply).final_answer
     stated = _object_of(reply) or _object_of(final_answer)  # the reason may mention a tag such as </think>
     if field == GRADE:
-        grade = stated.get(GRADE)
-        return f"{grade:g}" if type(grade) in (int, float) and 0 <= stated[GRADE] <= MAX_GRADE else None
+        grade = str(stated.get(GRADE))  # without a schema, a model may quote the number
+        return f"{float(grade):g}" if re.fullmatch(r"[0-9]+(\.[0-9]+)?", grade) and float(grade) <= MAX_GRADE else None
     letter = stated.get(BETTER)
     if field is None and letter is None:
         alone = LONE_LETTER.fullmatch(final_answer)
