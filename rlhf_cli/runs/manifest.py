@@ -84,7 +84,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "code_changes": [*(resumed.get("code_changes") or []), *edits],  # see training/run/edited_code.py
         "labels": resumed.get("labels"),  # of a classifier
         "token_rows": resumed.get("token_rows"),  # see training/run/model/untrained_tokens.py
-        "grading": resumed.get("grading", dict(GRADING)),  # see training/rl/regrading.py
+        "grading": (old if config["stage"] == "score" else resumed).get("grading", dict(GRADING)),  # of stored scores
         "metrics": {},
         "alarms": [],  # a resumed run gets its earlier ones from its checkpoint or its partial results
         "world_size": world_size,

@@ -31,6 +31,7 @@ from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
+from tests.support.ranks import fork_context
 from tests.support.same_runs import timeless
 from tests.support.stored_runs import accepted_plan
 
@@ -93,6 +94,7 @@ def rlhf(release, stored, forked_rank, capfd, monkeypatch):
 @pytest.fixture
 def questions(monkeypatch):
     """The questions that the judge of the stored runs receives."""
+    fork_context()  # its server outlives this test, and must not inherit the proxy
     with judge.mock_judge() as mock:
         for name, value in mock.variables.items():
             monkeypatch.setenv(name, value)
@@ -490,7 +492,7 @@ def test_an_edited_file_is_not_taken_for_a_corrected_parser(rlhf):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_score_computes_its_stored_parts_again(rlhf):
+def test_score_computes_only_the_parts_again_that_are_scored_differently(rlhf, release):
     for part in Path("runs/score_half").glob(".*/*/part_*.jsonl"):
         part.write_text("".join(json.dumps(row | {"chosen_score": 99.0}) + "\n" for row in rows_of(part)))
 
@@ -498,6 +500,9 @@ def test_score_computes_its_stored_parts_again(rlhf):
 
     expected = [row["chosen_score"] for row in rows_of(Path("runs/score/scores.jsonl"))]
     found = rows_of(Path("runs/score_half/scores.jsonl"))
+    num_kept = sum(row["chosen_score"] == 99 for row in found)
+    assert (num_kept > 0) == (not is_before(release, "0.9.0"))
+    expected[:num_kept] = [99] * num_kept
     assert [row["chosen_score"] for row in found] == as_stored(expected)
     assert found[-1].keys() >= rows_of(Path("runs/score/scores.jsonl"))[-1].keys()
     assert names_in(Path("runs/score_half")) >= names_in(Path("runs/score"))

@@ -17,11 +17,12 @@ from rlhf_cli.data.rows import ParsedRow
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import ScoreConfig, to_dict
-from rlhf_cli.options.schema.source_types import GRADING
+from rlhf_cli.options.schema.source_types import GRADING, regraded_types
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.stages.score.rows import OUTPUT, SCORE_KEYS, scorable_rows, score_line
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.partial import Progress, source_keys
 from rlhf_cli.training.run.session import Run
 
@@ -31,8 +32,9 @@ PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together
 def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "") -> dict[str, Any]:
     """What the scores depend on. `images` is their digest."""
     values, sources = to_dict(run.config), run.config.reward.sources
-    return {
-        "grading": [GRADING[source.type] for source in sources],
+    # One file must not mix the scores of two versions of a source.
+    regraded = regraded_types(read_manifest(run.run_dir).get("grading", GRADING), [source.type for source in sources])
+    return {name: GRADING[name] for name in regraded} | {
         "data": [entry["digest"] for entry in info] + ([images] if images else []),
         "options": [values["data"], values["reward"]],
         "sources": source_keys(run, [source.path for source in sources]),
