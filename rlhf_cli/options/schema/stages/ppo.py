@@ -172,7 +172,7 @@ class PpoMethodConfig(RlMethodConfig):
         "initial critic: reward (the first reward model), policy, or a path",
         names="model",
     )
-    critic_lr: float | None = opt(None, "peak learning rate of the critic; null = automatic", gt=0)
+    critic_lr: FloatOrAuto | None = opt(None, "peak learning rate of the critic; null = automatic", gt=0)
     importance_cap: float | None = opt(
         None,
         "with vLLM or ppo.lag: weight each token by policy probability / sampling probability, capped at this value"
