@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.commands.report.page import write_report
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
@@ -55,7 +56,9 @@ def test_tokens_in_flight_do_not_identify_a_checkpoints_weights(tmp_path):
     """They are equal in all finished runs, and change when a step is saved again."""
     folder = tmp_path / "step_00000001" / "in_flight"
     folder.mkdir(parents=True)
-    Flight(mock.MagicMock(), mock.MagicMock()).checkpoint_part().write(folder)
+    generator = mock.MagicMock(**{"run.run_dir": tmp_path})
+    write_json(tmp_path / "manifest.json", {})
+    Flight(generator, mock.MagicMock()).checkpoint_part().write(folder)
     assert any(folder.iterdir())
     assert files_of(Input("model.path", "checkpoints", str(tmp_path))) == {}
 

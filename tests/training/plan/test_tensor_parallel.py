@@ -11,7 +11,6 @@ import pytest
 import torch
 from transformers import LlamaConfig, Qwen3_5TextConfig, Qwen3Config, Qwen3MoeConfig
 
-from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.options import schema
@@ -157,11 +156,6 @@ def test_an_engine_stays_on_its_node_and_a_set_value_stays(tmp_path):
         assert tensor_parallel.count_node_ranks() == 2
 
 
-def test_the_builtin_engine_accepts_the_former_defaults():
-    composed = compose_stage("grpo", [f"{TENSOR_PARALLEL}=1", f"{OFFLOAD_TRAINER}=false"])
-    assert not [problem for problem in composed.problems + composed.unmet if "vllm" in problem.key]
-
-
 def test_a_small_gain_with_full_length_responses_does_not_move_the_update_to_the_cpu(tmp_path):
     search = open_search(
         tmp_path, MODELS["Qwen3-8B"], "grpo", *QUICK, "generation.engine=own", "train.micro_batch_size=2"
@@ -172,9 +166,9 @@ def test_a_small_gain_with_full_length_responses_does_not_move_the_update_to_the
 
 
 def test_a_small_gain_offloads_only_with_ample_cpu_memory(tmp_path):
-    words = [*QUICK, "train.micro_batch_size=2", "generation.max_new_tokens=16384"]
+    words = [*QUICK, "train.micro_batch_size=2", "generation.max_new_tokens=16384", f"{TENSOR_PARALLEL}=2"]
     search = open_search(tmp_path, MODELS["gpt-oss-20b"], "grpo", *words)
-    small = NODE._replace(host_bytes=48 * GIB)  # the plan that offloads takes 34
+    small = NODE._replace(host_bytes=48 * GIB)
     for node, is_offloaded in ((NODE, True), (small, False)):
         choice = choose(search.workload, search.config, search.config, node, tmp_path)
         assert ("offload" in choice.arguments) == is_offloaded

@@ -20,6 +20,7 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import PpoConfig, to_dict
 from rlhf_cli.runs import manifest
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.training.rl.responses import Questions, responses_folder
 from rlhf_cli.training.run.edited_code import read_code
 from rlhf_cli.training.run.partial import source_keys
 
@@ -108,6 +109,23 @@ def test_a_released_run_resumes_and_keeps_its_scores():
         Path("scale.py").write_text(text)
         begin("edited")
         assert (key() == released) == is_reused
+
+
+@pytest.mark.parametrize(
+    "words", [["path=r.py", "factory=f"], ["agent=r.py:f"], ["tools=[{path: r.py, function: f}]"]], ids=str
+)
+def test_stored_responses_follow_the_code_of_the_environment(words):
+    config = api.compose("generate", ["model.path=a/b", "data.path=d.jsonl", *(f"environment.{w}" for w in words)])
+
+    def folder():
+        manifest.begin(RUN, to_dict(config), 1)
+        return responses_folder(SimpleNamespace(run_dir=RUN, config=config), config.model, Questions([], None, [], ""))
+
+    folders = [folder(), folder()]
+    for file in ("r.py", "scale.py"):
+        Path(file).write_text(Path(file).read_text() + "\nB = 2")
+        folders.append(folder())
+    assert [folders.index(each) for each in folders] == [0, 0, 2, 3]
 
 
 def test_a_restart_without_a_checkpoint_names_the_edit(notice_handler):
