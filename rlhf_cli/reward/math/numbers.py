@@ -13,6 +13,7 @@ NUMBER = re.compile(
     r"(?: ?(%|percent\b))?(?: ?(?:°|\^\{?\\circ\}?) ?[CF]?)?((?: .*)?)"  # percent, degrees, words
 )
 TEXT_COMMAND = re.compile(r"\\(?:text\w*|mathrm|mathbf|mbox)\{([^{}]*)\}")
+SCIENTIFIC = re.compile(r"-?[0-9]e[-+][0-9]")  # notation.py leaves these, since e may be Euler's number
 UNIT = re.compile(
     r"(?:[A-Za-z]{3,}|[ckm][gml]|[gmlshL](?!\^)|mL|ft|lb|oz|hr|in|sq|[ap]m|[AP]M|a(?= ))"
     r"(?:[ /-][A-Za-z]+)*(?:\^[23])?"
@@ -40,6 +41,8 @@ def as_number(text: str) -> Number | None:
     True
     """
     text = TEXT_COMMAND.sub(r" \1", text)
+    if SCIENTIFIC.fullmatch(text):
+        return Number(Decimal(text))
     text = re.sub(r"\\[!,; ]|~", " ", text).replace("\\$", "$").replace("\\%", "%")
     number = NUMBER.fullmatch(" ".join(text.split()).removesuffix("."))
     if number is None:
