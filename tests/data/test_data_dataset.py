@@ -14,7 +14,6 @@ import pytest
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare import cache, parallel
-from rlhf_cli.data.prepare.comparisons import prepare_comparisons
 from rlhf_cli.data.prepare.examples import eval_count, parsed_rows
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
@@ -22,7 +21,7 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES, Template
 from rlhf_cli.data.rows import DialogueRow, LabelledRow, TextRow, row_digest
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, PromptDataConfig, SourceConfig
+from rlhf_cli.options.schema import DataConfig, PromptDataConfig, SourceConfig
 from tests.support.data_tokenizers import byte_bpe, data_keys
 
 TOKENIZER = byte_bpe()
@@ -205,20 +204,6 @@ def test_an_entry_is_found_again(run: Run, tmp_path: Path) -> None:
     assert (again.digest, again.info) == (first.digest, [first.info[0] | {"path": str(path)}])
     assert (texts(again.train), again.train.repeats.tolist()) == (texts(first.train), [2, 2])
     assert run(path, max_length=100).digest != first.digest != run(["one", "too"]).digest
-
-
-def test_a_given_entry_is_opened_without_the_files(tmp_path: Path) -> None:
-    path = tmp_path / "a.jsonl"
-    keys: dict[str, Any] = {"path": str(path), "cache_dir": str(tmp_path / "cache")}
-    for prepare, data in [(prepare_text, DataConfig(**keys)), (prepare_comparisons, ComparisonDataConfig(**keys))]:
-        write_rows(path, [{"prompt": "a", "chosen": "b", "rejected": "c"}])
-        first = prepare(data, TOKENIZER, "t", NONE, str)
-        path.unlink()
-        again = prepare(data, TOKENIZER, "other", TEMPLATES["hh"], str, entry=first.entry)
-        assert (again.digest, again.info, again.entry) == (first.digest, first.info, first.entry)
-        assert again.train.input_ids.tolist() == first.train.input_ids.tolist()
-        with pytest.raises(DataError, match="missing or corrupt"):
-            prepare(data, TOKENIZER, "t", NONE, str, entry=tmp_path / "gone")
 
 
 def test_the_digest_of_prompts_is_that_of_the_releases(tmp_path: Path) -> None:

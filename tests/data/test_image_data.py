@@ -192,7 +192,7 @@ def test_paths_without_support_reject_images(model, folder, images):
     data = PromptDataConfig(path=str(path))
     with pytest.raises(DataError, match=r"rows.jsonl:1: has images.*tools"):
         prepare_prompts(
-            data, model.tokenizer, TEMPLATES["chatml"], print, None, ToolsOfRow(lambda *_: [], ""), model.processor
+            data, model.tokenizer, TEMPLATES["chatml"], print, ToolsOfRow(lambda *_: [], ""), model.processor
         )
 
 

@@ -35,7 +35,10 @@ def _options(cls, prefix=""):
         elif typing.get_origin(hint) is list and dataclasses.is_dataclass(typing.get_args(hint)[0]):
             yield from _options(typing.get_args(hint)[0], f"{prefix}{field.name}[].")
         else:
-            yield f"{prefix}{field.name}", _accepted(hint)
+            yield (
+                f"{prefix}{field.name}",
+                _accepted(hint) | ({"'auto'"} if field.metadata.get("auto") is not None else set()),
+            )
 
 
 def _accepted(hint):
