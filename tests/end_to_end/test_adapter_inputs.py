@@ -109,7 +109,7 @@ def test_the_reference_is_base_plus_adapter(runs: FamilyRuns, lora: list[str]) -
     """It does not learn with the policy, and DPO's cache keeps it apart from the base's."""
     words = [f"model.path={runs.folder / 'adapter'}", *lora]
     runs.run("dpo_of_base", "dpo", "lora=r16")
-    dpo = runs.run(f"dpo_{len(lora)}", "dpo", *words)
+    dpo = runs.run(f"dpo_{len(lora)}", "dpo", *words, "dpo.sft_coef=0")
     assert logged(dpo, "loss")[0] == pytest.approx(math.log(2), abs=1e-5)
     ppo = runs.run(f"ppo_{len(lora)}", "ppo", *words, "ppo.num_iterations=2")
     first, second = logged(ppo, "objective/kl")
