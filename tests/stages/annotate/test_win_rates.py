@@ -11,8 +11,8 @@ import pytest
 
 pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
-from rlhf_cli.stages.evaluate import results as evaluation
 from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.stages.evaluate.wins import compare_policies
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import write_rows
 from tests.support.studies import Raters
@@ -40,21 +40,18 @@ def write_policies(num_policies, num_samples):
     return texts
 
 
-def rate_of_evaluate(ours, theirs, monkeypatch):
+def rate_of_evaluate(ours, theirs):
     """Return the win rate with its interval from the code of `rlhf evaluate`, with `WORTH` as the reward."""
 
     class Scored(SimpleNamespace):
         leads = Candidate.leads
-        questions = SimpleNamespace(prompts=ours)
-        judged = reward_stats = None
+        judged = None
 
         def values(self, measure):
             return np.vectorize(WORTH.get)(self.texts).astype(float)
 
-    monkeypatch.setattr(evaluation, "measures", lambda config: {"reward": "reward"})
-    monkeypatch.setattr(evaluation, "metrics_of", lambda *_: {})
-    config = SimpleNamespace(evaluate=SimpleNamespace(samples_per_prompt=len(ours[0])))
-    found = evaluation.summarise(config, [Scored(name="theirs", texts=theirs), Scored(name="ours", texts=ours)])
+    policies = [Scored(name="theirs", texts=theirs), Scored(name="ours", texts=ours)]
+    found = compare_policies([], {"reward": "reward"}, policies)
     return found["win_rates"]["ours"]["reward"]
 
 
@@ -67,9 +64,9 @@ def annotated(paths, *words, most=None):
 
 @pytest.mark.parametrize("num_policies", [2, 3, 4])
 @pytest.mark.parametrize(("mode", "num_samples"), [("compare", 1), ("rank", 1), ("rank", 3)])
-def test_a_noiseless_rater_gives_the_win_rates_of_evaluate(mode, num_samples, num_policies, monkeypatch):
+def test_a_noiseless_rater_gives_the_win_rates_of_evaluate(mode, num_samples, num_policies):
     texts = write_policies(num_policies, num_samples)
-    expected = {(a, b): rate_of_evaluate(texts[a], texts[b], monkeypatch) for a, b in permutations(texts, 2)}
+    expected = {(a, b): rate_of_evaluate(texts[a], texts[b]) for a, b in permutations(texts, 2)}
     orders = list(permutations(texts))
     for paths in orders[:: 5 if num_policies == 4 else 1]:  # each file is the first in one of these
         policies, raters = annotated(paths, f"annotate.mode={mode}")
