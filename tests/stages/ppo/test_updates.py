@@ -190,10 +190,10 @@ def slow_update(kind: str = "llama", tokens: int | None = None, **more: Any) -> 
             seen["loss/ptx"].append(of_text.item())
             loss = loss + settings.ptx.coef * of_text
         loss.backward()
-        rates = {"lr": optim.lr, "critic_lr": settings.critic_lr or optim.lr}
-        for model, adam, name in zip(models, adams, rates, strict=False):
+        rates = {"learning_rate": optim.lr, "critic_lr": settings.critic_lr or optim.lr}
+        for model, adam, name, norm in zip(models, adams, rates, ("grad_norm", "critic_grad_norm"), strict=False):
             rates[name] *= 1 - number / (settings.num_iterations * steps)
-            seen[name.replace("lr", "grad_norm")].append(adam_step(model, adam, rates[name], optim.max_grad_norm))
+            seen[norm].append(adam_step(model, adam, rates[name], optim.max_grad_norm))
     metrics = {name: float(np.mean(values)) for name, values in seen.items()}
     metrics |= {name: rates[name] for name, _ in zip(rates, models, strict=False)}
     metrics["val/ratio_var"] = float(np.var(seen["val/ratio"]))
