@@ -125,7 +125,7 @@ def test_a_micro_batch_without_a_graph_keeps_sharded_ranks_in_step(train, policy
     short, long = "the king", "the king sees the river"
     rows = [{"prompt": "the rose?", "chosen": a, "rejected": b} for a, b in ((short, long), (long, short))]
     data = write_rows(tmp_path / "two.jsonl", rows)
-    options = {"deepspeed": "zero3", "train__global_batch_size": 2, "train__micro_batch_size": 1}
+    options = {"deepspeed": "zero3", "train__global_batch_size": 2, "train__micro_batch_size": 1, "dpo__sft_coef": 0}
     keep = "keep = pairs.chosen_lengths > pairs.rejected_lengths\n    "
     masked = f"-F.logsigmoid({MARGIN}) * keep"
     runs = []

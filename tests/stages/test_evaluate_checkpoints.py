@@ -125,7 +125,9 @@ def scored(*policies):
     candidates = []
     for name, num_truncated, rewards in policies:
         samples = [replace(sample, ending="length" if i < num_truncated else "eos") for i in range(4)]
-        candidates.append(Candidate(SimpleNamespace(path=name), SimpleNamespace(prompts="pq"), samples=samples))
+        candidates.append(
+            Candidate(SimpleNamespace(path=name), SimpleNamespace(prompts="pq"), samples=samples, texts=[None] * 4)
+        )
         record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
     apply_floor([candidate.evaluation for candidate in candidates])
     return config, candidates
@@ -139,8 +141,6 @@ def test_stored_scores_rank_a_truncated_response_below_those_of_other_policies(m
     """`rlhf annotate` subtracts them."""
     config, candidates = scored(("a", 3, [5, 5, 5, 1]), ("b", 0, [0.5, 0.5, 0.5, 1]))
     monkeypatch.setattr("rlhf_cli.stages.evaluate.results.response_columns", lambda *_, score, by_source: score)
-    for candidate in candidates:
-        candidate.texts = [None] * 4
     assert to_rows(config, candidates) == pytest.approx([0.4, 0.5] * 3 + [1, 1])
 
 
@@ -159,10 +159,11 @@ def test_a_third_policy_does_not_lower_the_stored_score_of_a_crash(monkeypatch):
     assert to_rows(config, candidates) == [0, 1, -50, 1, 1, 1]
 
 
-def test_unscored_responses_count_neither_in_a_gain_nor_in_a_win_rate():
-    results = evaluated(("a", 0, [0, 1, 0, 1]), ("b", 0, [1, None, None, None]))
-    assert (results["policies"]["b"]["reward"], results["policies"]["b"]["gain"]) == (1, 0.5)
-    assert results["win_rates"]["b"]["reward"]["rate"] == 0.75
+def test_unscored_responses_that_could_decide_leave_neither_a_gain_nor_a_win_rate():
+    results = evaluated(("a", 0, [0, 1, 0, 1]), ("b", 0, [1, None, None, None]), ("c", 0, [2, 2, 2, None]))
+    assert [metrics.get("gain") for metrics in results["policies"].values()] == [None, None, 1.5]
+    assert results["win_rates"]["b"] == {}
+    assert results["win_rates"]["c"]["reward"]["rate"] == 0.75
 
 
 def test_a_very_bad_response_changes_only_its_own_part_of_the_results():
