@@ -65,7 +65,7 @@ def test_two_ranks_that_preempt_get_the_results_of_one_with_a_fixed_cache(runs, 
     preempt_on_two_ranks(runs, tmp_path / "preempted")
     assert responses(tmp_path / "preempted") == responses(tmp_path / "fixed")
     for line, expected in zip(lines(tmp_path / "preempted"), lines(tmp_path / "fixed"), strict=True):
-        for name in ("tokens", "objective/scores", "objective/kl", "eval_reward", "eval_kl"):
+        for name in ("num_tokens", "objective/scores", "objective/kl", "eval_reward", "eval_kl"):
             assert line[name] == pytest.approx(expected[name], abs=1e-3), name
 
 
