@@ -210,7 +210,9 @@ def _compared(values: dict[str, Any]) -> dict[str, Any]:
     """The options by full name, without those of reward sources that may differ, and with a lag's default cap."""
     flat = dict(flatten(values))
     if isinstance(sources := flat.get("reward.sources"), list):
-        flat["reward.sources"] = [source | dict.fromkeys(CALL_OPTIONS) for source in sources]
+        # Outside training, a higher max_tokens is how the responses with truncated verdicts get their scores.
+        names = [name for name in CALL_OPTIONS if name != "max_tokens" or STAGES[values["stage"]].trains]
+        flat["reward.sources"] = [source | dict.fromkeys(names) for source in sources]
     if flat.get("ppo.lag"):
         flat["ppo.importance_cap"] = flat.get("ppo.importance_cap") or LAG_CAP
     return flat

@@ -266,3 +266,13 @@ def test_the_importance_cap_is_bound_with_a_lag(tmp_path, lag, cap, expected):
     begun(tmp_path, values=values)
     values["ppo"]["importance_cap"] = cap
     assert expected in told(tmp_path, values)
+
+
+@pytest.mark.parametrize(("stage", "may_change"), [("ppo", True), ("score", False)])
+def test_only_training_goes_on_with_another_limit_on_a_judges_reply(tmp_path, stage, may_change):
+    def values(limit):
+        source = f"reward.sources=[{{type: judge, url: 'http://localhost/v1', model: m, max_tokens: {limit}}}]"
+        return to_dict(compose_stage(stage, [source]).config)
+
+    said = told(begun(tmp_path, checkpoint=True, values=values(8)), values(200))
+    assert ("max_tokens: was 8" not in said) == may_change
