@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from rlhf_cli.commands.report.conditions import Source, content_key, content_of, reward_sources, sampling_options
-from rlhf_cli.commands.report.gains import prompt_means
+from rlhf_cli.commands.report.gains import is_undecided, prompt_means
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import is_positive
 from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt, read_run
@@ -183,11 +183,7 @@ def _rewards(evaluation: RunRecord, stored: Row) -> Iterator[_Reward]:
     prompts = list(evaluation.answers[first])
 
     def scores(column: str | None, weight: float, policy: str) -> dict[Prompt, float]:
-        """Empty if the evaluation has left the policy's win rate open."""
-        measure = f"{REWARD}/{column}" if column else REWARD
-        if measure in stored.get("unscored", {}).get(policy, ()) and measure not in stored["win_rates"].get(
-            policy, [measure]
-        ):
+        if is_undecided(stored, policy, column):
             return {}
         return _known(prompts, prompt_means(rows, policy, column, len(prompts), stored["samples_per_prompt"]), weight)
 

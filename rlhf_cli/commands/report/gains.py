@@ -203,6 +203,13 @@ def prompt_means(
     return [fmean(group) if group else None for group in known]
 
 
+def is_undecided(evaluation: Row, policy: str, source: str | None) -> bool:
+    """Whether evaluation.json withholds a policy's gain, which its unscored responses could reverse."""
+    measure = f"reward/{source}" if source else "reward"
+    has_unscored = any(counts.get(measure) for counts in evaluation.get("unscored", {}).values())
+    return has_unscored and measure not in evaluation["win_rates"].get(policy, [measure])
+
+
 def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Iterator[Track]:
     """A track for each source and each later policy of `rlhf evaluate`, with that one step."""
     evaluation = json.loads((run.path / "evaluation.json").read_bytes())
@@ -222,7 +229,7 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
         before = means(baseline, name)
         for policy in policies:
             kl = as_number(evaluation["policies"][policy].get("kl"))
-            if kl is None:
+            if kl is None or is_undecided(evaluation, policy, None if is_total else name):
                 continue
             track = Track(policy, source, conditions)
             step = 1  # of a model from elsewhere, which is a single point

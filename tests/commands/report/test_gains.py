@@ -80,6 +80,16 @@ def test_seeds_make_one_curve_also_after_a_move(tmp_path):
     assert [remark.rpartition(": ")[2] for remark in remarks] == ["15."]
 
 
+def test_a_gain_that_the_evaluation_withholds_is_not_drawn(tmp_path):
+    run = trained(tmp_path, "ppo")
+    path = evaluated(run, {10: (1, [1, 1, None]), 20: (3, [1, 1, 4])}) / "evaluation.json"
+    policy = f"{run}/step_10"
+    undecided = {"unscored": {policy: {"reward/gold": 2}}, "win_rates": {policy: {}}}
+    write_json(path, json.loads(path.read_text()) | undecided)
+    (curves,), _ = drawn(tmp_path)
+    assert [points[:, 0].max() > 1.5 and len(points) for points in curves.values()] == [2]  # the start and step 20
+
+
 def test_a_sweep_has_its_curves_without_an_evaluation(tmp_path):
     reward = {"sources": [SOURCES[1] | {"weight": 1}]}
     lines = [{"step": step, "eval_kl": kl, "eval_reward": 1.0} for step, kl in ((0, 0), (5, 4))]
