@@ -16,11 +16,11 @@ from rlhf_cli.data.read.sources import (
     open_eval_sources,
     open_source,
     open_sources,
-    read_rows,
     with_recorded_commits,
 )
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import DataConfig, SourceConfig
+from tests.support.tables import read_rows
 
 COMMIT = "0123456789" * 4
 CARD = """---
