@@ -9,6 +9,7 @@ malformed: an argument's own tags in XML, `<|"|>` in Gemma 4, and the call's clo
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from functools import lru_cache
@@ -46,6 +47,8 @@ def parse_turn(
         # A response template may discard text, which must not hide a call.
         if mark := format.marks.search(outside if format.reads_end else content):
             raise ValueError(f"{mark[0]} is not part of a valid call")
+    except json.JSONDecodeError:  # a policy reads this text, so it must not follow the parser's wording
+        return ParsedTurn(raw, "Malformed tool call: json parser could not parse region as JSON.")
     except MALFORMED as error:
         reason = str(error).strip().partition("\n")[0][:200]
         return ParsedTurn(raw, f"Malformed tool call: {reason}")
