@@ -13,10 +13,11 @@ from rlhf_cli.data.prepare.missing_prompts import MissingPrompts
 from rlhf_cli.data.read import parquet_sizes, sources, tables, workbooks
 from rlhf_cli.data.rows import Row
 from rlhf_cli.options.schema import ComparisonDataConfig, SourceConfig
+from tests.support.tables import read_rows
 
 
 def read(path, **options):
-    return list(sources.read_rows(sources.open_source(SourceConfig(**options), str(path)), {}))
+    return list(read_rows(sources.open_source(SourceConfig(**options), str(path)), {}))
 
 
 @pytest.mark.parametrize("case", ["cell_types", "no_prompt", "listed_and_mapped"])

@@ -98,10 +98,14 @@ def policy_logits(folder):
 
 
 @torch.no_grad()
-def chat_scores(model, folder, exchanges):
+def chat_scores(model, folder, exchanges, as_openrlhf=False):
     """Score (prompt, response) pairs in one padded batch, with the tokenizer in `folder`."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     chats = [[{"role": "user", "content": p}, {"role": "assistant", "content": r}] for p, r in exchanges]
     texts = tokenizer.apply_chat_template(chats, tokenize=False)
+    if as_openrlhf:
+        tokenizer.pad_token = "<pad>"
+        texts = [text.rstrip("\n") for text in texts]
+        texts = [text if text.endswith("<eos>") else text + " <eos>" for text in texts]
     inputs = tokenizer(texts, padding=True, add_special_tokens=False, return_tensors="pt")
     return model(input_ids=inputs.input_ids, attention_mask=inputs.attention_mask).logits[:, 0].tolist()
