@@ -111,7 +111,6 @@ KINDS = {
     "other_history": Kind(WARNING, CHECK, "The config is that of a run which was extended or changed during training."),
     "untracked_import": Kind(WARNING, CHECK, "Your code imports a module whose edits cannot be noticed."),
     "ignored_option": Kind(WARNING, CHECK, "An option has no effect."),
-    "omitted_option": Kind(WARNING, CHECK, "A stored run keeps a value that the command no longer sets."),
     "suspect_data": Kind(WARNING, CHECK, "Input may not be read or rendered as intended."),
     "reward_length": Kind(WARNING, CHECK, "Prompt and response can exceed what a reward model reads."),
     "reward_input": Kind(WARNING, EVENT, "A reward source may not get the input that it expects."),

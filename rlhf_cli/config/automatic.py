@@ -6,7 +6,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.config.choices import Origin, recorded_keys
+from rlhf_cli.config.choices import Origin, set_options
 from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import ModelError
@@ -67,7 +67,7 @@ def _choose_again(config: Any, earlier: Chosen, fixed: set[str], run_dir: Path) 
     options = set(composed_options(config.stage)) - fixed
     unchosen = {key: value for key, value in earlier.replaced.items() if key in options}
     config = collect(type(config), with_options(to_dict(config), unchosen))[0]
-    fixed = fixed | recorded_keys(run_dir, "automatic.set_options") | (PPO_STEPS.options.keys() - earlier.replaced)
+    fixed = fixed | set_options(run_dir) | (PPO_STEPS.options.keys() - earlier.replaced)
     return _choose(config, fixed, earlier.is_grpo, stored_lines(run_dir))
 
 

@@ -1,7 +1,7 @@
 """choices.json: the command, the recipe, the groups and the names of the options that a run was started with.
 
 On resume, it tells a shipped file that has changed, which the run ignores, from the choice of another file, and
-a deleted line from an omitted argument.
+a removed line or argument from an option that was never set.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.recipes import find_recipe, group_config, options
-from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES, Chosen
 from rlhf_cli.options.automatic.table import composed_inputs
@@ -70,9 +69,7 @@ def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
         fixed = (composed_inputs(merged.stage.stage) & merged.stage.options.keys()) - merged.options_from(Source.RULE)
         automatic = origin.chosen and origin.chosen.to_json() | {"set_options": sorted(fixed)}
         rest = {"given": sorted(given), "time": origin.time and origin.time.isoformat(), "automatic": automatic}
-        typed = [key for key, layer in merged.winners.items() if layer.source is Source.ARGUMENT]
-        rest |= {"files": _from_files(origin), "entries": [key for key in typed if list_of(merged.stage, key)]}
-        rest |= {"named": named_in_entries(merged.stage, merged.raw)}
+        rest |= {"files": _from_files(origin), "named": named_in_entries(merged.stage, merged.raw)}
         write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest, **last})
     elif recorded := read_choices(run_dir):
         replaced = ["deepspeed"] if origin.deepspeed_file else []
@@ -136,7 +133,7 @@ def edited_in_files(origin: Origin, run_dir: Path) -> set[str]:
     return _options_of(stage, {*files["keys"]} - {*_from_files(origin)["keys"]}, groups)
 
 
-def omitted_options(origin: Origin, run_dir: Path) -> set[str]:
+def earlier_options(origin: Origin, run_dir: Path) -> set[str]:
     """Return the options that earlier commands have set, by name or with a choice that this command lacks."""
     recorded = read_choices(run_dir)
     if recorded is None:
@@ -146,9 +143,9 @@ def omitted_options(origin: Origin, run_dir: Path) -> set[str]:
     return _options_of(origin.merged.stage, recorded.get("given", []), recorded["groups"].keys() - origin.groups)
 
 
-def recorded_keys(run_dir: Path, name: str) -> set[str]:
-    """Return the `entries` of lists that a run's arguments set, or the `automatic.set_options` that no rule chose."""
-    return set(option_in(read_choices(run_dir), name) or ())
+def set_options(run_dir: Path) -> set[str]:
+    """Return the inputs of the rules for which a run did not take an automatic value."""
+    return set(option_in(read_choices(run_dir), "automatic.set_options") or ())
 
 
 def started_at(run_dir: Path) -> datetime | None:

@@ -25,7 +25,7 @@ from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.request import Draft, merge_request, read_request
 from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
-from rlhf_cli.config.stored import omitted_arguments, over_run
+from rlhf_cli.config.stored import over_run
 from rlhf_cli.config.switches import unread_normalize, unread_options, with_lora_on
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.block import as_arguments
@@ -53,7 +53,6 @@ class Composed(NamedTuple):
         fresh: Composes the same request without the values of the stored run, or with those of `stored_run`.
         resumed: The run whose stored values it has.
         unread: Warnings about options whose switch is off.
-        omitted: A warning about earlier arguments whose values the resumed run keeps.
     """
 
     config: Any
@@ -67,15 +66,12 @@ class Composed(NamedTuple):
     draft: Draft
     resumed: Path | None
     unread: list[Problem]
-    omitted: str | None
     recipe: str | None = None
 
     def warn(self) -> None:
         """Warn where the run, even a finished one, is not what the command describes."""
         for problem in self.unread:
             notify("ignored_option", str(problem))
-        if self.omitted:
-            notify("omitted_option", self.omitted)
 
     @property
     def planned(self) -> PlannedCommand:
@@ -165,13 +161,11 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
     merged, notes = (requested, []) if is_lenient else with_lora_on(requested)
     origin = draft.origin._replace(merged=merged)
     of_runs: list[str] = []
-    omitted = None
     if not draft.is_constructed:
         origin, of_runs = _with_rules(origin, parent)
     if resumed:
         merged, of_runs = over_run(origin, resumed, Source.STORED)
         of_runs += changes_since(resumed, origin.deepspeed_file, merged.values)
-        omitted = omitted_arguments(origin, merged, resumed)
         origin = origin._replace(merged=merged, chosen=read_chosen(resumed))
     merged = origin.merged
     config, _, unmet = merged.checked
@@ -192,7 +186,6 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
         draft=draft,
         resumed=resumed,
         unread=_as_shown(requested, unread),
-        omitted=omitted,
     )
 
 

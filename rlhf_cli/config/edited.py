@@ -49,12 +49,14 @@ def compose_edited(
     if source and copied:  # a new run keeps the values that the program has seen
         shown = {key: option_in(initial, key) for key in source.origin.merged.options_from(Source.STORED, Source.RULE)}
         layers.insert(-1, Layer.of(shown, Source.INHERITED))
+    elif source and resumed and edited.resume != "redo":  # an edit in place leaves no trace in a stored list or mapping
+        shown = {key: option_in(initial, key) for key in source.origin.merged.options_from(Source.STORED)}
+        containers = {key: value for key, value in shown.items() if isinstance(value, list | dict)}
+        layers.insert(-1, Layer.of(containers, Source.STORED))
     line = f"{draft.origin.line}  # from Python, which may have set other options"
     origin = draft.origin._replace(merged=Merged(stage, layers), line=line, words=(), copied=copied)
     draft = with_named_runs(draft._replace(origin=origin, is_lenient=has_new_lora))
-    composed = complete(draft, resumed, partial(compose_edited, stage_name, config, source, resumes=False))
-    # An edit in place that repeats a stored value looks like an omitted one.
-    return composed._replace(omitted=None) if source and source.resumed else composed
+    return complete(draft, resumed, partial(compose_edited, stage_name, config, source, resumes=False))
 
 
 def _edits(section: Any, initial: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

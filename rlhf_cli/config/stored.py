@@ -1,7 +1,7 @@
 """The layer of a stored run, which fills in whatever a later command leaves unset.
 
 Defaults, groups and shipped recipes change between releases, so a resumed run takes its values from its config.yaml.
-Only what the user sets is compared with them (`runs/differences.py`).
+Only what the user sets, or no longer sets, is compared with them (`runs/differences.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rlhf_cli.options.automatic.composed import read_chosen
 from rlhf_cli.options.automatic.rule import is_automatic
 from rlhf_cli.options.automatic.table import composed_inputs
 from rlhf_cli.options.schema import LaunchConfig, flatten, public
-from rlhf_cli.options.schema.edits import contains, option_in, value_at, with_options
+from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, neutral_options, without_call_options
 from rlhf_cli.options.schema.options import is_unset
 from rlhf_cli.options.schema.unread import reset_unread
@@ -65,7 +65,7 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
         stored = run.located_config(fresh.values)
     is_branch = source is Source.INHERITED
     is_complete = fresh.values["resume"] == "redo" and not is_branch
-    dropped = {*PER_START} if is_branch else _dropped(origin, run_dir, stored, is_complete)
+    dropped = {*PER_START} if is_branch else _dropped(origin, run, stored, is_complete)
     usable = {key: value for key, value in fresh.differences(stored).items() if key not in dropped}
     chosen = choices.newly_chosen(origin, run_dir, stored, is_complete, is_branch)
     by_rules = fresh.options_from(Source.RULE) & usable.keys()
@@ -76,7 +76,6 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
     if not (is_complete or is_branch):  # `auto` stands for the choice that the run has made
         automatic = [key for key in usable if is_unset(stage.options[key], option_in(merged.values, key))]
         merged = merged.with_options({key: usable[key] for key in automatic if not key.endswith(PLANNED)}, source)
-        merged = _with_omitted_entries(merged, run_dir, stored)
     values = _with_stored_entries(merged.values, fresh, run_dir, stored)
     values = reset_unread(stage.config, values, fresh.own_values)
     notes = _kept_settings(run_dir, values, fresh, stored if is_branch else None)
@@ -89,27 +88,16 @@ def over_run(origin: Origin, run_dir: Path, source: Source) -> tuple[Merged, lis
     return merged.with_options(merged.differences(values) | rates, source), notes
 
 
-def omitted_arguments(origin: Origin, resumed: Merged, run_dir: Path) -> str | None:
-    """Return a warning if a command that could start a run has lost an argument that affects the stored result."""
-    config, _, unmet = origin.merged.checked
-    omitted = choices.omitted_options(origin, run_dir) - {*neutral_options(config)}
-    omitted -= _changed_rates(StoredRun.open(run_dir), origin.merged.values).keys()
-    kept = {key: value for key, value in origin.merged.differences(resumed.values).items() if key in omitted}
-    lacks_inputs = any(problem.key in choices.required_options(resumed.stage) for problem in unmet)
-    if lacks_inputs or config.resume == "redo" or not kept:
-        return None
-    advice = "add resume=redo to run the command as it is now"
-    return f"{run_dir} keeps {_listed(kept, resumed)} from an earlier command; {advice}"
-
-
-def _with_omitted_entries(merged: Merged, run_dir: Path, stored: dict[str, Any]) -> Merged:
-    """Restore a file's list if it only lacks earlier arguments such as reward.sources.0.weight=2."""
-    omitted = [
-        key for key in choices.recorded_keys(run_dir, "entries") if not contains(merged.own_values, key.split("."))
-    ]
-    edited = merged.with_options({key: value_at(stored, key.split(".")) for key in omitted}, Source.STORED)
-    restored = merged.differences(stored).keys() - edited.differences(stored)
-    return merged.with_options({key: option_in(stored, key) for key in restored}, Source.STORED)
+def _removed_arguments(origin: Origin, run: StoredRun, stored: dict[str, Any]) -> set[str]:
+    """Return the options that affect the result, and that a command which could start a run no longer sets."""
+    fresh = origin.merged
+    config, _, unmet = fresh.checked
+    if choices.required_options(fresh.stage) & {problem.key for problem in unmet}:
+        return set()
+    # A mapping that is still set may have lost one of its keys.
+    still_set = {key for key in choices.given_options(fresh) if not isinstance(option_in(stored, key), dict)}
+    kept = {*still_set, *neutral_options(config), *_changed_rates(run, fresh.values)}
+    return (choices.earlier_options(origin, run.path) - kept) & fresh.differences(stored).keys()
 
 
 def _with_stored_entries(
@@ -131,15 +119,17 @@ def _with_stored_entries(
     return values
 
 
-def _dropped(origin: Origin, run_dir: Path, stored: dict[str, Any], is_complete: bool) -> set[str]:
+def _dropped(origin: Origin, run: StoredRun, stored: dict[str, Any], is_complete: bool) -> set[str]:
     """Return the options that have the command's value even if it leaves them to a default or a rule.
 
     The rules choose again only if the user has changed what they read, so a changed rule does not reach a run.
     """
-    dropped = {*PER_START, *choices.edited_in_files(origin, run_dir)}
-    changed = dropped | (_changed_by_user(origin, run_dir, stored) if is_complete else set())
+    dropped = {*PER_START, *choices.edited_in_files(origin, run.path)}
+    if not is_complete:
+        dropped |= _removed_arguments(origin, run, stored)
+    changed = dropped | (_changed_by_user(origin, run.path, stored) if is_complete else set())
     if changed & composed_inputs(stored["stage"]):
-        for chosen in filter(None, (origin.chosen, read_chosen(run_dir))):
+        for chosen in filter(None, (origin.chosen, read_chosen(run.path))):
             dropped.update(chosen.replaced)
     return dropped
 

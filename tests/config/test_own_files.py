@@ -13,7 +13,6 @@ from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.options.schema import LoraConfig, SftConfig
-from rlhf_cli.options.schema.edits import option_in
 from tests.support.stored_runs import take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "run_dir=run"]
@@ -256,32 +255,48 @@ def test_a_line_without_effect_on_the_result_may_come_and_go():
 
 
 @pytest.mark.parametrize(
-    ("word", "key", "warns"),
+    ("word", "key"),
     [
-        ("data.limit=8", "data.limit", True),
-        ("lora=r16", "lora.enabled", True),
-        ("+experiment=trial", "data.limit", True),
-        ("train.log_every=7", "train.log_every", False),
+        ("data.limit=8", "data.limit"),
+        ("optim.lr=0.5", "optim.lr"),
+        ("lora=r16", "lora.enabled"),
+        ("+experiment=trial", "data.limit"),
+        ("ppo.kl_coef=0.05", "reward.normalize"),
+        ("reward.sources.0.weight=2", "reward.sources[0].weight"),
+        ("+data.chat_template_kwargs.b=2", "data.chat_template_kwargs.b"),
     ],
 )
-def test_an_omitted_argument_keeps_its_value(word, key, warns, notice_handler):
+def test_removing_an_argument_is_a_change(word, key):
     Path("experiment").mkdir()
     Path("experiment/trial.yaml").write_text("# @package _global_\ndata: {limit: 8}")
-    started = compose("train.seed: 3", word)
+    text = "reward.sources: [{path: org/rm}]\ndata.chat_template_kwargs: {a: 1}"
+    started = compose(text, word, "ppo")
     start(started)
-    resumed = compose("train.seed: 3")
-    assert option_in(resumed.values, key) == option_in(started.values, key)
-    for composed in resumed, compose("train.seed: 3", word), compose_stage("sft", ["run_dir=run"]):
-        composed.warn()
-    assert [key in each.message and "resume=redo" in each.message for each in notice_handler.notices] == [True] * warns
+    for composed in compose(text, word, "ppo"), compose_stage("ppo", ["run_dir=run"]):
+        assert (composed.values, job.plan_for(composed).state) == (started.values, "unfinished")
+    assert f"{key}: was" in str(job.plan_for(compose(text, stage="ppo")).error)
 
 
-def test_an_omitted_argument_keeps_its_entry_of_a_files_list():
-    text = "reward.sources: [{path: org/rm}]"
-    start(compose(text, "reward.sources.0.weight=2", "ppo"))
-    resumed = compose(text, stage="ppo")
-    assert (resumed.config.reward.sources[0].weight, "reward.sources" in resumed.omitted) == (2, True)
-    assert compose(text, "resume=redo", "ppo").config.reward.sources[0].weight == 1
+def test_a_run_keeps_a_removed_argument_without_effect_on_the_result():
+    start(compose("", "train.keep_checkpoints=7"))
+    resumed = compose("")
+    assert (resumed.config.train.keep_checkpoints, job.plan_for(resumed).state) == (7, "unfinished")
+
+
+@pytest.mark.parametrize("inputs", [INPUTS, ["run_dir=run"]])
+def test_a_program_resumes_its_run_unless_it_has_lost_an_assignment(inputs):
+    def program(is_limited):
+        config = api.compose("sft", inputs)
+        config.model.path = "org/model"
+        config.data.path = "rows.jsonl"
+        config.data.chat_template_kwargs["a"] = 1
+        if is_limited:
+            config.data.limit = 8
+        return compose_edited("sft", config, config._composed)
+
+    start(program(is_limited=True))
+    assert job.plan_for(program(is_limited=True)).state == "unfinished"
+    assert "data.limit: was 8" in str(job.plan_for(program(is_limited=False)).error)
 
 
 def test_a_file_without_the_inputs_only_adds_to_a_run():

@@ -241,7 +241,7 @@ def test_a_typed_rate_stays_that_of_the_critic(tmp_path):
 def test_a_resume_does_not_hide_an_omitted_option_of_an_entry_from_redo():
     Path("own.yaml").write_text("reward: {sources: [{path: org/rm}]}")
     start("ppo", "conf=own.yaml", "reward.sources.0.weight=0.5")
-    resumed = compose_stage("ppo", [*INPUTS, "conf=own.yaml"])
+    resumed = compose_stage("ppo", ["run_dir=run"])
     take_directory(Path("run"), "unfinished", resumed.values, resumed.origin).close()
     assert step_of("ppo", *INPUTS, "conf=own.yaml", "resume=redo") is Step.REDO
 

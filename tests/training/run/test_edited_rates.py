@@ -64,7 +64,6 @@ def test_the_first_command_keeps_the_run_and_its_new_rate(stage, first):
         plan = start(stage, *INPUTS, *first, f"resume={resume}")
         assert plan.values["optim"]["lr"] == 1e-4
         assert "optim.lr=0.0001" in str(plan.command.notes)
-        assert plan.command.omitted is None
     start(stage, *INPUTS, "optim.lr=1e-4", "resume=redo")
     assert plan_for(compose_stage(stage, [*INPUTS, "optim.lr=2e-4", "resume=redo"])).step is Step.REDO
     start(stage, *INPUTS, "optim.lr=1e-3", "resume=edited")
