@@ -91,6 +91,8 @@ def test_results_exchanges_and_further_keys() -> None:
         (RESPONSE | {"tool_calls": [{"name": "f", "arguments": "{"}]}, "tool arguments that are not a JSON object"),
         (QUESTION | {"reasoning_content": "t"}, "outside the assistant's messages"),
         (RESPONSE | {"train_detail": [{"train": False}]}, "loss flags for parts"),
+        (RESPONSE | {"loss_scale": 2.0}, "a loss flag other than 0 or 1"),
+        (RESPONSE | {"sample_weight": 0.5}, "an unknown loss flag"),
         ({"role": "user", "content": [{"type": "text", "text": "q"}, {"type": "image_url"}]}, "part that is not text"),
     ],
 )
@@ -210,3 +212,32 @@ def test_cells_of_a_table() -> None:
 )
 def test_problem_is_the_prompt_only_of_rows_that_fit_no_format(values, prompt):
     assert standard_row(SourceConfig(), Row(values, "a:1")).values.get("prompt") == prompt
+
+
+@pytest.mark.parametrize("key", ["loss_scale", "step_loss_mask", "loss_mask", "trainable", "masked"])
+@pytest.mark.parametrize("value", [0, 1.0])
+def test_the_loss_flags_of_other_trainers(key, value):
+    (_, response) = parse_messages([QUESTION, RESPONSE | {key: value, "constraints": 2}], "")
+    assert response.train == (bool(value) != (key == "masked"))
+    assert response.extra == {"constraints": 2}
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_trained"),
+    [
+        ((None, True, None), True),
+        ((False, False, None), False),
+        ((None, False, None), None),
+        ((False, None, None), None),
+        ((None, None, False), None),
+    ],
+)
+def test_a_loss_flag_never_splits_a_turn(flags, is_trained):
+    call = {"role": "tool_call", "content": json.dumps(FUNCTION)}
+    items = [item | {"loss": flag} for item, flag in zip([RESPONSE, call, call], flags, strict=True)]
+    if is_trained is None:
+        with pytest.raises(RowError, match="loss flags for parts"):
+            parse_messages(items, "")
+        return
+    (turn,) = parse_messages(items, "")
+    assert (turn.content, turn.tool_calls, turn.train is not False) == ("a", (CALL, CALL), is_trained)

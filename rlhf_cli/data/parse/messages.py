@@ -43,10 +43,16 @@ ROLES = {
 }
 CALLING_ROLES = ("function_call", "tool_call")  # the content of such a message is the call
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
-LOSS_KEYS = ("weight", "loss", "train", "training", "loss_weight")
+LOSS_KEYS = (
+    *("weight", "loss", "train", "training", "trainable"),
+    *("loss_weight", "loss_scale", "loss_mask", "step_loss_mask"),
+)
+MASKED = "masked"  # torchtune's flag, which is true for a message that is not trained
+NAMES_A_WEIGHT = re.compile(r"(?:^|_)(?:loss|mask|train|weight)", re.IGNORECASE)
+PARTLY_TRAINED = ("loss flags for parts of a message", "only whole turns, with their tool calls, can be excluded")
 PREFILL_KEYS = ("prefix", "partial")  # as the APIs of Mistral, DeepSeek and Kimi mark a prefill
 PLAIN_KEYS = {"role", "from", "content", "value"}
-READ_KEYS = {*PLAIN_KEYS, "tool_calls", "function_call", *REASONING_KEYS, *LOSS_KEYS, *PREFILL_KEYS}
+READ_KEYS = {*PLAIN_KEYS, "tool_calls", "function_call", *REASONING_KEYS, *LOSS_KEYS, MASKED, *PREFILL_KEYS}
 CONTENT_KEYS = {"content", "value", "tool_calls", "function_call"}
 XTUNER_ROLES = {"system": "system", "input": "user", "output": "assistant"}
 TEXT_PARTS = (None, "text", "input_text", "output_text")
@@ -107,9 +113,8 @@ def parse_messages(
             for entry in _entries(item):
                 message = _message(entry, read_image)
                 is_call = bool(message.tool_calls) and _role(entry) in CALLING_ROLES
-                if is_call and messages and _can_join(messages[-1], message):
-                    before = messages.pop()
-                    message = before._replace(tool_calls=before.tool_calls + message.tool_calls)
+                if is_call and message.reasoning is None and messages and messages[-1].role == "assistant":
+                    message = _joined(messages.pop(), message)
                 messages.append(message)
         except BadMessage as error:
             reason, detail = error.args
@@ -262,9 +267,12 @@ def _role(item: Mapping[str, Any]) -> str:
     return str(item.get("role") or item.get("from")).strip().lower()
 
 
-def _can_join(before: Message, call: Message) -> bool:
-    """Whether a message that is only a call belongs to the assistant's turn before it."""
-    return before.role == "assistant" and call.reasoning is None and (before.train is False) == (call.train is False)
+def _joined(turn: Message, call: Message) -> Message:
+    """Add a lone call to the assistant's turn. Without a loss flag, it has that of an earlier call."""
+    inherits_flag = call.train is None and bool(turn.tool_calls)
+    if not inherits_flag and (turn.train is False) != (call.train is False):
+        raise BadMessage(*PARTLY_TRAINED)
+    return turn._replace(tool_calls=turn.tool_calls + call.tool_calls)
 
 
 def _message(item: Mapping[str, Any], read_image: ImageReader | None) -> Message:
@@ -285,6 +293,8 @@ def _message(item: Mapping[str, Any], read_image: ImageReader | None) -> Message
         del extra["images"]
     if role != "assistant" and (calls or reasoning):
         raise BadMessage("tool calls or reasoning outside the assistant's messages", f"its role is {role!r}")
+    if role == "assistant":
+        _reject_unknown_weights(extra)
     is_prefill = role == "assistant" and any(item.get(key) is True for key in PREFILL_KEYS)
     return Message(role, _text(content, role), reasoning, calls, extra or None, _loss_flag(item), is_prefill, images)
 
@@ -338,14 +348,22 @@ def _text(content: Any, role: str) -> str:
 
 def _loss_flag(item: Mapping[str, Any]) -> bool | None:
     flags = []
-    for key in LOSS_KEYS:
+    for key in (*LOSS_KEYS, MASKED):
         if item.get(key) is not None:
-            flags.append(parse_flag(item[key]))
-            if flags[-1] is None:
+            flag = parse_flag(item[key])
+            if flag is None:
                 raise BadMessage("a loss flag other than 0 or 1", f"{key} is {item[key]!r:.40}")
+            flags.append(not flag if key == MASKED else flag)
     if item.get("train_detail") or item.get("training_detail"):
-        raise BadMessage("loss flags for parts of a message", "only whole messages can be excluded from the loss")
+        raise BadMessage(*PARTLY_TRAINED)
     return all(flags) if flags else None
+
+
+def _reject_unknown_weights(extra: Mapping[str, Any]) -> None:
+    """A number or a flag with such a name is meant to change the loss, but only the chat template would get it."""
+    for key, value in extra.items():
+        if isinstance(value, int | float) and NAMES_A_WEIGHT.search(str(key)):
+            raise BadMessage("an unknown loss flag", f"rename {key!r} to 'loss', which takes 0 or 1, or remove it")
 
 
 def are_parts(content: Any, role: str) -> bool:
@@ -380,7 +398,7 @@ def _parts(parts: list[Any], read_image: ImageReader | None = None) -> _Body:
         else:
             raise _unsupported_part(part)
         if any(parse_flag(part.get(key)) is False for key in LOSS_KEYS):
-            raise BadMessage("loss flags for parts of a message", "only whole messages can be excluded from the loss")
+            raise BadMessage(*PARTLY_TRAINED)
     return _Body("".join(texts), "".join(thoughts) or None, calls, tuple(images))
 
 
