@@ -145,3 +145,16 @@ def test_a_bare_answer_after_messages_is_not_preferred_to_its_solution(tmp_path)
 def test_a_schema_version_alone_does_not_make_cells_json(tmp_path):
     (row,) = read(save(tmp_path / "a.csv", [{"schemaVersion": 2, "prompt": "Tree?", "response": '{"name": "Oak"}'}]))
     assert row.messages[-1].content == '{"name": "Oak"}'
+
+
+def episode(name):
+    return [say("tool_call", json.dumps({"name": name})), say("tool_response", "3"), say("assistant", name)]
+
+
+@pytest.mark.parametrize("rejected", [[say("assistant", "Fern")], episode("fern")])
+def test_a_rejected_response_replaces_the_whole_episode(rejected, tmp_path):
+    swift = {"messages": [*ASKED, *episode("oak")], "rejected_response": rejected}
+    pair = {"prompt": ASKED, "chosen": episode("oak"), "rejected": rejected}
+    assert tokens("dpo", save(tmp_path / "swift.jsonl", [swift])) == tokens(
+        "dpo", save(tmp_path / "pair.jsonl", [pair])
+    )

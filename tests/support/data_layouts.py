@@ -110,6 +110,11 @@ TRAINERS = {
         PAIR | {"chosen": [say("assistant", "Oak", tool_calls=[CALL])]},
         ("dpo", "rm"),
     ),
+    "swift with two conversations": (
+        {"messages": CHAT, "rejected_messages": [*ASKED, say("assistant", "Fern")]},
+        PAIR,
+        ("dpo", "rm"),
+    ),
     "pair with a response": (PAIR | {"response": "Oak"}, PAIR, ("dpo", "rm")),
     "bare list": (CHAT, {"messages": CHAT}, NO_COMPARISONS),
     "other name": ({"id": "a-1", "dialog": CHAT}, {"messages": CHAT}, NO_COMPARISONS),

@@ -128,10 +128,14 @@ def _literal(value: Any) -> Any:
 
 def _with_sides(values: Values, only_compares: bool) -> Values:
     """Rename the two sides of a pair, unless the row has a response that SFT could train on instead."""
-    if find_column(values, "chosen") or find_column(values, "rejected"):
+    if find_column(values, "chosen"):
         return values
     response = find_column(values, "response")
     messages = find_column(values, "messages")
+    if only_compares and messages and is_conversation(values.get("rejected_messages")):  # ms-swift
+        return _without(values, messages, "rejected_response") | {"chosen": values[messages]}
+    if find_column(values, "rejected"):
+        return values
     has_response = response or "text" in values or (messages and _last_role(values[messages]) == "assistant")
     if has_response and not only_compares:
         return values
@@ -145,7 +149,7 @@ def _with_sides(values: Values, only_compares: bool) -> Values:
             return _without(others, response) | {"chosen": values[response]}
         if messages and _last_role(values[messages]) == "assistant":
             prompt = list(values[messages])
-            while _last_role(prompt) == "assistant":  # a response and its tool calls may be separate messages
+            while _last_role(prompt) in ("assistant", "tool"):  # it replaces all that follows the last user message
                 prompt.pop()
             return others | {messages: prompt, "chosen": values[messages][len(prompt) :]}
     return values
