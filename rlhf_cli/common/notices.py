@@ -35,6 +35,7 @@ STATED_VARIABLE = "RLHF_STATED_NOTICES"  # names a folder of those that have bee
 # The alarms with which an evaluated policy counts as collapsed.
 COLLAPSE = ("repetition_rise", "overlap_rise", "length_drop", "blank_rise", "ended_drop")
 DIVERGED = "diverged"
+FAILED_RESULT = "failed_result"  # see `fail_result`
 CORRECTED_REWARD = "corrected reward"  # the subject of a `scoring_changed` that outdates evaluations before its step
 
 log = logging.getLogger(__name__)
@@ -79,13 +80,10 @@ KINDS = {
     "shifted_scores": Kind(RESULT, CHECK, "Merging has shifted a reward model's scores.", True),
     "rounded_adapter": Kind(RESULT, CHECK, "Merging has rounded away over a tenth of an adapter."),
     "idle_adapter": Kind(RESULT, CHECK, "A merged adapter has no effect on its base."),
+    "failed_result": Kind(RESULT, CHECK, "The run failed with this result, which only `resume=keep` accepts."),
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),
-    "initial_policy": Kind(RESULT, CHECK, "An RL run has delivered its initial policy.", True),
-    "untrained_input": Kind(RESULT, CHECK, "An input is an RL run's initial policy, without any of its training."),
     "model_not_saved": Kind(RESULT, CHECK, "A model beside the result, such as the last policy, could not be saved."),
     "stopped_ending": Kind(RESULT, CHECK, "Half of the samples no longer end.", True),
-    "worse_than_start": Kind(RESULT, CHECK, "The result scores below the initial policy.", True),
-    "last_policy_worse_than_start": Kind(RESULT, CHECK, "The last policy scores below the initial one.", True),
     "diverged": Kind(RESULT, ALARM, "Training diverged.", True),
     "equal_rewards": Kind(RESULT, ALARM, "The responses of every group have equal rewards."),
     "constant_source": Kind(RESULT, ALARM, "A reward source gives every response the same score."),
@@ -94,7 +92,6 @@ KINDS = {
     "rewarded_penalty": Kind(WARNING, ALARM, "A rule with a positive score raised some rewards.", True),
     "negative_kl": Kind(RESULT, ALARM, "The KL estimate is negative.", True),
     "critic": Kind(RESULT, ALARM, "The critic's values are worse than a constant.", True),
-    "engine": Kind(RESULT, ALARM, "The generation engine's log-probabilities differ from the policy's.", True),
     "masked_tokens": Kind(RESULT, ALARM, "Over half of the tokens are masked for their probability ratio.", True),
     "kl_budget": Kind(RESULT, ALARM, "The KL to the reference exceeds its budget.", True),
     "repetition_rise": Kind(RESULT, ALARM, "Responses have begun to repeat themselves.", True),
@@ -227,7 +224,7 @@ class Handler:
 
     def closing_notices(self) -> tuple[list[Notice], list[Notice]]:
         """Return the notices that affect the result: those that the caller must print, and those that stand above."""
-        affecting = affecting_result(self.notices)
+        affecting = [notice for notice in affecting_result(self.notices) if notice.name != FAILED_RESULT]
         new = [notice for notice in affecting if self._claim(notice)]
         return new, [notice for notice in affecting if notice not in new]
 
@@ -310,6 +307,16 @@ def notify(code: str, message: str, *, step: int = 0, subject: str = "", defer: 
     """
     assert code in KINDS, code
     handler.emit(Notice(code, step, errors.message(with_stage(message)), errors.message(subject)), defer)
+
+
+def fail_result(problem: str) -> None:
+    """Have the run save its results and then fail, since they are unusable. The command prints the problem last."""
+    notify(FAILED_RESULT, problem, defer=True)
+
+
+def failure() -> str | None:
+    """Return the problem that `fail_result` was given on this rank, if any."""
+    return next((notice.message for notice in handler.notices if notice.name == FAILED_RESULT), None)
 
 
 @contextmanager

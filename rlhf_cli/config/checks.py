@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from rlhf_cli.config.branch_point import CONTINUE_FROM
-from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.node.llama_cpp import missing_tools
@@ -63,12 +62,10 @@ class Problems(list[Problem]):
         try:
             prepare = prepare_branch_point if key == CONTINUE_FROM else prepare_checkpoint
             prepare(path)
-            model = question(path, *kinds, **options)
+            return question(path, *kinds, **options)
         except ModelError as error:
             self.add(key, str(error))
             return None
-        warn_if_untrained(model)
-        return model
 
 
 def is_within(path: str, directories: Sequence[Path]) -> bool:

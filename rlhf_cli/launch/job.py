@@ -37,7 +37,7 @@ from rlhf_cli.store.history import history_of
 from rlhf_cli.store.layout import MANIFEST, RUN_CONFIG
 from rlhf_cli.store.live import heartbeat
 from rlhf_cli.store.lock import lock
-from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.manifest import describe_failure, has_finished, read_manifest, update_manifest
 from rlhf_cli.store.versions import next_aside_path
 
 Plan = StartPlan[Composed]
@@ -179,8 +179,10 @@ def _tell_reasons(plan: Plan) -> None:
         tell(f"{plan.run.path}: {reason}")
 
 
-def _reuse(plan: Plan) -> Outcome:
+def _reuse(plan: Plan, follows: bool = False) -> Outcome:
     _tell_reasons(plan)
+    if plan.run.failure:
+        return Outcome(_judge(plan.run.path, plan.command.config, follows), plan.run.path, is_reused=True)
     tell(f"{plan.run.path}: finished already, nothing to do (set another {with_stage('run_dir=')} to run it again)")
     return Outcome(EXIT_DONE, plan.run.path, is_reused=True)
 
@@ -188,7 +190,7 @@ def _reuse(plan: Plan) -> Outcome:
 def _run_ranks(run_dir: Path, config: Any, follows: bool) -> Outcome:
     try:
         result = run_job(run_dir, _launch(config))
-        return Outcome(_settle(run_dir, result, follows), run_dir, result.signals)
+        return Outcome(_settle(run_dir, config, result, follows), run_dir, result.signals)
     except OSError as error:  # ranks were started, so that it is no longer the request
         raise RunFailed(unforeseen(error)) from error
 
@@ -208,7 +210,7 @@ def _follow(composed: Composed, run_dir: Path) -> Outcome:
     _announce(plan)
     require_common_run_dir(composed)
     if plan.step is Step.REUSE:
-        return _reuse(plan)
+        return _reuse(plan, follows=True)
     run_dir.mkdir(parents=True, exist_ok=True)
     with lock(run_dir, layout(_launch(config)).node):
         return _run_ranks(run_dir, plan.command.config, follows=True)
@@ -290,11 +292,26 @@ def _launch(config: Any) -> LaunchConfig | None:
     return getattr(config, "launch", None)
 
 
-def _settle(run_dir: Path, result: JobResult, follows: bool) -> int:
+def _judge(run_dir: Path, config: Any, follows: bool) -> int:
+    """Return the exit code of a finished run. With resume=keep, one that has failed becomes complete."""
+    manifest = read_manifest(run_dir)
+    if not manifest.get("failure"):
+        return EXIT_DONE
+    if config.resume != "keep":
+        tell(f"error: {describe_failure(run_dir, manifest)}")
+        return EXIT_FAILED
+    if not follows:
+        update_manifest(run_dir, status="complete", failure=None)
+        tell(f"{run_dir}: accepted (resume=keep), although {manifest['failure']}")
+    return EXIT_DONE
+
+
+def _settle(run_dir: Path, config: Any, result: JobResult, follows: bool) -> int:
     """Let the manifest tell how the run ended where no rank could; returns the exit code."""
-    status = read_manifest(run_dir).get("status")
-    if status == "complete" and result.failure is None:
-        return EXIT_DONE  # a stop that came after the last step stopped nothing
+    manifest = read_manifest(run_dir)
+    status = manifest.get("status")
+    if has_finished(manifest) and result.failure is None:
+        return _judge(run_dir, config, follows)  # a stop that came after the last step stopped nothing
     quit_early = result.exit_code == EXIT_DONE
     if quit_early:
         wrong = "the ranks exited without an error before the run was finished"

@@ -15,7 +15,6 @@ import yaml
 
 from rlhf_cli.common.files import directory_aside, write_json, write_text
 from rlhf_cli.common.messages import tell
-from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.automatic.optimization import RATES
@@ -145,18 +144,16 @@ def _reopen(run: StoredRun, values: dict[str, Any]) -> None:
     before = {key: option_in(run.config, key) for key in length_options(STAGES[values["stage"]].config)}
     raised = [key for key, length in before.items() if option_in(values, key) != length]
     if raised and run.has_result:
-        try:
+        problem = f"an extension would overwrite the result of {run.path}, and no copy of it can be kept beside it"
+        with _rejecting(problem, "free some space, or copy the run into a folder of another disk and extend it there"):
             tell(f"{run.path}: its finished result is kept in {keep_result(run.path)}")
-        except OSError as error:
-            consequence = "the extension overwrites its model when it finishes"
-            notify("write_failed", f"no copy of {run.path} could be kept ({error}); {consequence}")
     if raised:
         lengths = run.manifest["extended_from"]
         update_manifest(run.path, extended_from=lengths | {key: [*lengths.get(key, []), before[key]] for key in raised})
     if changes := list(_rate_changes(run, values)):
         update_manifest(run.path, rate_changes=[*run.manifest["rate_changes"], *changes])
     if run.is_complete:  # were this left to the ranks, an early end would leave it complete
-        update_manifest(run.path, status="running")
+        update_manifest(run.path, status="running", failure=None)
 
 
 def _rate_changes(run: StoredRun, values: dict[str, Any]) -> Iterator[dict[str, Any]]:

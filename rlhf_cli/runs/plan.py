@@ -93,7 +93,7 @@ class StartPlan(Generic[CommandT]):
     @property
     def state(self) -> str:
         """The word for the run in messages."""
-        return STATES[self.step]
+        return "failed" if self.step is Step.REUSE and self.run.failure else STATES[self.step]
 
     @property
     def starts_ranks(self) -> bool:

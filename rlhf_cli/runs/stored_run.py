@@ -21,7 +21,7 @@ from rlhf_cli.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcomin
 from rlhf_cli.runs.variables import strings, value_digest
 from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts, is_run
 from rlhf_cli.store.live import LiveState, live_state
-from rlhf_cli.store.manifest import missing_result, read_manifest
+from rlhf_cli.store.manifest import has_finished, missing_result, read_manifest
 from rlhf_cli.store.needed import Reader
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.run_files import read_run_config
@@ -62,7 +62,13 @@ class StoredRun:
 
     @property
     def is_complete(self) -> bool:
-        return self.manifest.get("status") == "complete"
+        """Whether no work is left. It may have failed with its result."""
+        return has_finished(self.manifest)
+
+    @property
+    def failure(self) -> str | None:
+        """Why the result of a finished run is not usable."""
+        return self.manifest.get("failure")
 
     @cached_property
     def missing_result(self) -> Path | None:

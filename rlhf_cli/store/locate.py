@@ -11,7 +11,7 @@ from typing import Any
 from rlhf_cli.common.files import digest_tree, read_yaml
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.store.layout import LAST_MODEL, MANIFEST, is_checkpoint, is_run
-from rlhf_cli.store.manifest import has_result, missing_result, read_manifest
+from rlhf_cli.store.manifest import describe_failure, has_result, missing_result, read_manifest
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.versions import current_place, is_set_aside, set_aside_versions
 
@@ -37,7 +37,7 @@ def model_in(place: Path) -> Path:
 def output_at(place: Path) -> tuple[Path, Manifest]:
     """Return the output that a directory stands for, and its manifest, which is empty if no run made it.
 
-    Raises ModelError if the run is unfinished or corrupt, or has lost its output.
+    Raises ModelError if the run is unfinished or corrupt, has failed, or has lost its output.
     """
     if run_dir := run_of(place):
         manifest = read_manifest(run_dir)
@@ -50,6 +50,8 @@ def output_at(place: Path) -> tuple[Path, Manifest]:
 
 
 def _finished_output(run_dir: Path, manifest: Manifest) -> Path:
+    if manifest.get("failure"):
+        raise ModelError(describe_failure(run_dir, manifest))
     if manifest.get("status") != "complete":
         raise ModelError(_describe_unfinished(run_dir, manifest))
     output = manifest.get("output")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import threading
 from collections.abc import Mapping
 from datetime import datetime, timezone
@@ -22,6 +24,7 @@ MANIFEST_TYPES = {
     "base_model": str,
     "base_digest": str,
     "template": str,
+    "failure": str,
     "template_options": dict,
     "commits": dict,
     "started_by": str,
@@ -92,18 +95,23 @@ def update_manifest(run_dir: Path, **changes: Unpack[Manifest]) -> None:
         write_json(run_dir / MANIFEST, manifest)
 
 
+def has_finished(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a run has written its result, even one with which it has failed."""
+    return manifest.get("status") == "complete" or bool(manifest.get("failure"))
+
+
 def finished_manifest(run_dir: Path, manifest: Manifest) -> Manifest:
     """Add the time and, if the run has made a model, its files, so that later runs need not read them to compare."""
     output = manifest.get("output") or {}
-    has_model = manifest["status"] == "complete" and output.get("format") in ("hf", "peft")
+    has_model = has_finished(manifest) and output.get("format") in ("hf", "peft")
     files: Manifest = {"output_files": stamp_files(model_files(run_dir / output["path"]))} if has_model else {}
     return manifest | files | {"finished": utc_now()}
 
 
 def missing_result(run_dir: Path, manifest: Mapping[str, Any]) -> Path | None:
-    """Return the output or the weights that a complete run has lost, if any."""
+    """Return the output or the weights that a finished run has lost, if any."""
     output = manifest.get("output")
-    if manifest.get("status") != "complete" or not output:
+    if not has_finished(manifest) or not output:
         return None
     path: Path = run_dir / output.get("path", "")
     if not (path.is_file() or any(path.glob("*"))):
@@ -124,12 +132,19 @@ def _has_all_shards(folder: Path) -> bool:
 
 
 def has_result(run_dir: Path) -> bool:
-    """Return whether a run is complete and still has its output. A corrupt run is not."""
+    """Return whether a run has finished and still has its output. A corrupt run is not."""
     try:
         manifest = read_manifest(run_dir)
     except ModelError:
         return False
-    return manifest.get("status") == "complete" and missing_result(run_dir, manifest) is None
+    return has_finished(manifest) and missing_result(run_dir, manifest) is None
+
+
+def describe_failure(run_dir: Path, manifest: Mapping[str, Any]) -> str:
+    """Say why a run has failed with its result, and how to accept that."""
+    place = json.dumps(str(run_dir), ensure_ascii=False) if re.search(r"[^\w./-]", str(run_dir), re.ASCII) else run_dir
+    command = shlex.join(["rlhf", manifest["stage"], f"run_dir={place}", "resume=keep"])
+    return f"{run_dir} has failed: {manifest['failure']}. Its results are kept; to accept them as they are: {command}"
 
 
 def utc_now() -> str:

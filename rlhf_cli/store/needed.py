@@ -92,8 +92,9 @@ def _has_read_checksummed(reader: Reader, checkpoint: Path) -> bool:
 
 
 def is_superseded(run: Path) -> bool:
-    """Return whether a run is set aside, and the run in its place has a finished result."""
-    return is_set_aside(run) and has_result(current_place(run))
+    """Return whether a run is set aside, and the run in its place has a usable result."""
+    place = current_place(run)
+    return is_set_aside(run) and has_result(place) and not read_manifest(place).get("failure")
 
 
 def shown(path: Path) -> Path:

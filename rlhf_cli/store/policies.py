@@ -44,15 +44,6 @@ def origin_of(policy: str | Path) -> Origin | None:
     return Origin(run_dir.resolve(), int(steps[0])) if run_dir and steps else None
 
 
-def kept_iteration(policy: Path) -> int | None:
-    """Return the iteration of a policy beside a run's result, such as best_policy/, if the run has recorded it."""
-    folder = policy.resolve()
-    match read_object(folder.parent / MANIFEST):
-        case {"selection": {"kept_policies": dict(iterations)}}:
-            return iterations.get(folder.name)
-    return None
-
-
 def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
     """Replace each sweep's directory by its finished runs. Returns the policies, and notes for the user.
 
@@ -72,7 +63,9 @@ def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
         finished = [path for path, manifest in manifests.items() if manifest.get("status") == "complete"]
         if not finished:
             raise ConfigError(Problem("evaluate.policies", f"the sweep {policy} has no finished run; resume it first"))
-        notes += [f"{path} is skipped, because it has not finished" for path in manifests if path not in finished]
+        notes += [
+            f"{path} is skipped, because it has failed or not finished" for path in manifests if path not in finished
+        ]
         collapsed = [path for path in finished if has_collapsed(manifests[path])]
         notes += [f"{path} has collapsed; its model/ may be an early policy, or the initial one" for path in collapsed]
         if not found:

@@ -78,6 +78,7 @@ class Manifest(TypedDict, total=False):
     output_files: Stamps
     metrics: dict[str, Any]
     alarms: list[dict[str, Any]]
+    failure: str | None  # why the result of a finished run is unusable, until the user accepts it
     selection: Mapping[str, Any] | None
     reward: Mapping[str, Any] | None
     fitted_head: dict[str, Any]

@@ -12,7 +12,7 @@ ENDED: tuple[Status, ...] = ("complete", "failed", "interrupted")
 NEXT_STATUSES: dict[Status, tuple[Status, ...]] = {
     "running": ENDED,
     "complete": ("running",),
-    "failed": ("running",),
+    "failed": ("running", "complete"),  # the user may accept the result with which it has failed
     "interrupted": ("running",),
 }
 

@@ -138,12 +138,17 @@ def test_the_finished_result_survives_an_extension(project, fault):
     assert load("runs/a").steps == (2 if fault in FAILURES else 4)
 
 
-@pytest.mark.parametrize(("number", "kept"), [(errno.EPERM, ["a.1"]), (errno.EXDEV, [])])
-def test_an_extension_works_without_hard_links(project, monkeypatch, capsys, number, kept):
-    monkeypatch.setattr(os, "link", mock.Mock(side_effect=OSError(number, os.strerror(number))))
+def test_an_extension_works_without_hard_links(project, monkeypatch):
+    monkeypatch.setattr(os, "link", mock.Mock(side_effect=OSError(errno.EPERM, "not permitted")))
     assert project.extend("runs/a", 4)
-    assert os.listdir("runs/.replaced") == kept
-    assert ("no copy of runs/a" in capsys.readouterr().err) == (not kept)
+    assert os.listdir("runs/.replaced") == ["a.1"]
+
+
+def test_an_extension_is_rejected_if_it_would_overwrite_the_only_copy(project, monkeypatch):
+    monkeypatch.setattr(os, "link", mock.Mock(side_effect=OSError(errno.EXDEV, "another device")))
+    with pytest.raises(ConfigError, match="another device"):
+        project.extend("runs/a", 4)
+    assert load("runs/a").steps == 2
 
 
 @pytest.mark.parametrize("base", ["runs/a", "runs/a/model", "runs/a/checkpoints/step_00000001"])

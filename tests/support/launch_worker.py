@@ -38,7 +38,7 @@ def act(config: dict[str, Any], me: RankProcess, run_dir: Path) -> None:
     reports = lambda: len(list((run_dir / "logs").glob("error_rank_*.json")))
     if config.get("completes") and me.rank == config["rank"]:
         (run_dir / "checkpoints/.tmp-step_00000001").mkdir(parents=True)
-        alarms = [{"name": "worse_than_start", "step": 0, "message": "a warning about the result"}]
+        alarms = [{"name": "hardly_moved", "step": 0, "message": "a warning about the result"}]
         (run_dir / "manifest.json").write_text(json.dumps({"status": "complete", "alarms": alarms}))
     match config["do"], me.rank == config.get("rank", me.rank):
         case "talk", _:

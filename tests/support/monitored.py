@@ -16,11 +16,11 @@ def monitor_of(stage="ppo", sources=(MODEL,), more=(), **options):
     return Monitor(build(STAGES[stage].config, values), RlState(""))
 
 
-def evaluate(monitor, iteration, values, is_saved=True, **metrics):
+def evaluate(monitor, iteration, values, **metrics):
     """Add an evaluation with these values by measure and prompt. Returns its metrics, with any alarms."""
     monitor.state.iteration = iteration
     monitor.state.evaluations.append({"iteration": iteration, "values": values, "tiers": {}, "scale": [0, 1]})
     known = [value for value in values["reward"] if value is not None]
     metrics = {f"eval_{name}": value for name, value in {"reward": fmean(known or [0.0]), **metrics}.items()}
-    monitor.check_evaluation(metrics, lambda other_step: is_saved)
+    monitor.check_evaluation(metrics, lambda other_step: None)
     return metrics

@@ -81,9 +81,10 @@ class StandInRun:
             self.values += 1
             state.number += 1
             if state.number == self.best_step:
-                if self.checkpointer.keep_weights(self.source, state.number, is_optional=True):
-                    state.best_step = state.number
-            elif state.best_step and self.checkpointer.keep_weights(self.source, state.number, state.best_step, True):
+                self.checkpointer.keep_weights(self.source, state.number)
+                state.best_step = state.number
+            elif state.best_step:
+                self.checkpointer.keep_weights(self.source, state.number, state.best_step)
                 state.sound_step = state.number
             self.checkpointer.after_step(state.number, is_last=state.number == num_steps)
         self.checkpointer.after_training()

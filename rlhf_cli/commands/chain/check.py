@@ -42,7 +42,7 @@ class Link(NamedTuple):
     @property
     def is_pending(self) -> bool:
         """Whether its result is not in place yet."""
-        return self.plan.step is not Step.REUSE
+        return self.plan.step is not Step.REUSE or bool(self.plan.run.failure)
 
 
 def check_chain(stages: Sequence[str], words: list[str], weights_needed: bool = True) -> list[Link]:

@@ -13,6 +13,7 @@ from rlhf_cli.commands.gpu_check.sizes import SIZES, Size
 from rlhf_cli.errors import ConfigError, Problem
 
 COMMON = ["data.template=none", "optim.lr=1e-4", "logging.tensorboard=false", "launch.launcher=local"]
+COMMON.append("resume=keep")  # a run that fails with its result is still checked, and the report repeats the reason
 # A run chooses the memory options that are unset. Runs that are compared or predicted start from these instead.
 FIXED_MEMORY = ["deepspeed=zero2", "model.gradient_checkpointing=false", "model.tiled_mlp=false"]
 VLLM = "generation.engine=vllm"

@@ -12,14 +12,14 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from rlhf_cli.common.files import read_rows
-from rlhf_cli.common.notices import stored_notices
+from rlhf_cli.common.notices import FAILED_RESULT, stored_notices
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl import engine_check
 
 MAX_GAP = 0.1  # nats per token between the engine and the policy; other weights are about 1 apart
 # The codes of the notices that the report repeats, and whether a case passes with one.
-PASSES_WITH = {"slow_path": False, engine_check.ALARM: False, "slow_setup": True}
+PASSES_WITH = {"slow_path": False, FAILED_RESULT: False, "slow_setup": True}
 
 
 class Tolerance(NamedTuple):

@@ -317,6 +317,7 @@ def read_run(path: Path, name: str) -> RunRecord:
     failures: list[FailureReport] = []
     if manifest.get("status") != "complete":
         failures = attempt(lambda: read_failures(path), [], path / "logs", problems)
+    of_rank = f"rank {failures[0].rank}: {message(str(failures[0].message), MESSAGE_CHARS)}" if failures else ""
     return RunRecord(
         name=name,
         stage=str(manifest.get("stage") or config.get("stage") or "unknown"),
@@ -334,7 +335,7 @@ def read_run(path: Path, name: str) -> RunRecord:
         case_images=case_images,
         score_summary=content(path / SUMMARY, _checked_summary, {}),
         problems=problems,
-        failure=f"rank {failures[0].rank}: {message(str(failures[0].message), MESSAGE_CHARS)}" if failures else "",
+        failure=message(manifest.get("failure") or "") or of_rank,
     )
 
 

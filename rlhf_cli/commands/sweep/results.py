@@ -33,7 +33,7 @@ def earlier_rows(table: Path) -> dict[Path, Row]:
         beside = table.parent / typed.name  # the sweep may have moved, or the working directory
         places = (beside, typed) if has_one_folder else (typed,)
         if run := next((run for run in map(StoredRun.open, places) if run.manifest), None):
-            exit_code = EXIT_DONE if run.is_complete else row["exit_code"]
+            exit_code = EXIT_DONE if run.manifest.get("status") == "complete" else row["exit_code"]
             rows[run.path.resolve()] = result_row(row["run"], run.path, exit_code)
     return rows
 

@@ -13,6 +13,8 @@ from statistics import fmean, variance
 from typing import Any, NamedTuple
 
 Z_95 = 1.959964  # the normal quantile of a two-sided 95% interval
+CLEAR_ERRORS = 3.3  # chance exceeds it once in 2,000 times, so ten such tests fail one run in 200
+FEWEST_CLEAR = 8  # values; a few binary ones often all agree by chance, and then have no spread
 ROUNDING = 1e-9  # if a single value is not 0, the mean equals its standard error
 
 
@@ -26,6 +28,11 @@ class Mean(NamedTuple):
     def exceeds(self, num_errors: float) -> bool:
         """Return whether the mean is positive by more than this many standard errors."""
         return self.stderr is not None and self.mean > num_errors * self.stderr + ROUNDING
+
+    @property
+    def is_clear(self) -> bool:
+        """Whether the mean is positive by enough to fail a run."""
+        return self.num_values >= FEWEST_CLEAR and self.exceeds(t_quantile(CLEAR_ERRORS, self.num_values))
 
     def metrics(self, name: str) -> dict[str, float]:
         """Return the metrics NAME and NAME_stderr, as far as they exist."""

@@ -20,7 +20,6 @@ from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.training.rl.passes import ForwardPasses
 
 METRIC = "rollout/logprob_gap"
-ALARM = "engine"
 MAX_GAP = 0.5  # nats per token; rounding in bf16 makes 0.05 to 0.1
 MIN_TOKENS = 16  # fewer get the allowance of this many, since rounding can send a single token to other experts
 MIN_TEMPERATURE = 0.1  # below it the limit grows, as the rounding errors of the logits do
@@ -57,12 +56,13 @@ class EngineGap(NamedTuple):
         return {} if self.mean is None else {METRIC: self.mean}
 
     @property
-    def alarms(self) -> dict[str, str]:
+    def fault(self) -> str:
+        """What is wrong and what to do; empty if nothing is."""
         if not self.is_wrong:
-            return {}
+            return ""
         amount = "an amount that is not finite" if self.mean is None else f"{self.mean:.2f} nats per token"
         symptom = f"{NAMES[self.engine]}'s log-probabilities differ from the policy's by {amount}"
-        return {ALARM: f"{symptom}: {ADVICE[self.engine]}"}
+        return f"{symptom}: {ADVICE[self.engine]}"
 
 
 class EngineCheck:

@@ -172,8 +172,7 @@ class IterationLoop(Generic[StateT]):
         if self.log is not None:
             self.log.close(interrupted=stopped)
         if state.halted and not stopped:
-            best = "the best saved policy" if state.lost_steps else "the best policy"
-            result = "" if state.best_step is None else f"; model/ is {best}, from iteration {state.best_step}"
+            result = "" if state.best_step is None else f"; model/ is the best policy, from iteration {state.best_step}"
             run.say(f"stopped by an alarm after iteration {state.iteration}{result}")
         return not stopped
 
@@ -247,7 +246,7 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         if gap is not None:
             line |= gap.metrics
-            warnings = {**warnings, **gap.alarms}
+            state.engine_fault = gap.fault
         line |= self.models.rewards.take_metrics()
         line = {name: value for name, value in line.items() if not math.isnan(value)}  # such as a mean of no scores
         state.line = line
@@ -379,11 +378,8 @@ class IterationLoop(Generic[StateT]):
         if state.iteration == state.best_step:
             state.best_probe = state.sound_probe
 
-    def _save_weights(self, other_step: int | None) -> bool:
-        plan = self.config.selection
-        is_optional = other_step is not None or (plan is not None and plan.chooses)
-        weights = self.checkpointer.policy_weights
-        return self.checkpointer.keep_weights(weights, self.state.iteration, other_step, is_optional)
+    def _save_weights(self, other_step: int | None) -> None:
+        self.checkpointer.keep_weights(self.checkpointer.policy_weights, self.state.iteration, other_step)
 
     # --- the end
 

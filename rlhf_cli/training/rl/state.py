@@ -26,6 +26,7 @@ class RlState:
         watched: The metrics that alarms compare, for the first iteration and the latest ones.
         raised: The names of the alarms that have been raised.
         halted: An alarm has ended the run.
+        engine_fault: Why the responses of the last iteration were not the policy's. It ends and fails the run.
         line: The last iteration's metrics, while they wait for its evaluation.
         evaluated: The iteration after which the last evaluation ran; -1 before the first.
         first_eval, last_eval, best_eval, sound_eval: The metrics of these evaluations.
@@ -36,7 +37,6 @@ class RlState:
         needs_evaluation: The last iteration has raised a new alarm, or has moved the KL far enough.
         evaluated_kl: The KL in training when that last happened, less its standard error.
         evaluated_on_change: The last iteration that was evaluated because of `needs_evaluation`; -1 if none was.
-        lost_steps: The iterations of eligible policies whose weights could not be saved.
         symptoms: The keys of `find_symptoms` that every iteration so far has had.
         task_moments: The statistics of all training scores so far, for each weighted source with a `where`.
         probe: A few responses on which the policy's movement is measured; see training/rl/evaluation/movement.py.
@@ -60,6 +60,7 @@ class RlState:
     watched: list[dict[str, float]] = field(default_factory=list)
     raised: list[str] = field(default_factory=list)
     halted: bool = False
+    engine_fault: str = ""
     line: dict[str, Any] | None = None
     evaluated: int = -1
     first_eval: dict[str, float] = field(default_factory=dict)
@@ -74,7 +75,6 @@ class RlState:
     needs_evaluation: bool = False
     evaluated_kl: float = 0.0
     evaluated_on_change: int = -1
-    lost_steps: list[int] = field(default_factory=list)
     symptoms: list[str] = field(default_factory=list)
     task_moments: dict[str, dict[str, Any]] = field(default_factory=dict)
     probe: list[dict[str, Any]] = field(default_factory=list)
@@ -113,6 +113,5 @@ class RlState:
         self.evaluations = []
         self.best_eval = {}
         self.best_step = None
-        self.lost_steps = []
         self.moments = None
         self.eval_moments = None

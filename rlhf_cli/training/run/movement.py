@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rlhf_cli.common.notices import notify, was_raised
+from rlhf_cli.common.notices import DIVERGED, FAILED_RESULT, notify, was_raised
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.training.run.session import Run
 
 SMALL_DATASET = 1000  # rows
@@ -63,7 +64,8 @@ def text_movement(before: np.ndarray, after: np.ndarray, num_rows: int, epochs: 
     elif num_rows < SMALL_DATASET and epochs >= 2:
         threshold = REPEATED_LOSS_FRACTION
     description = f"its loss on a sample of training rows went from {-before.mean():.3f} to {-after.mean():.3f}"
-    is_worse = bool(-after.mean() > -before.mean() * (1 + DIVERGED_RISE) + DIVERGED_RISE)
+    has_risen = bool(-after.mean() > -before.mean() * (1 + DIVERGED_RISE) + DIVERGED_RISE)
+    is_worse = not np.isfinite(after).all() or (has_risen and mean_of((before - after).tolist()).is_clear)
     return Movement(fraction, threshold, description, is_worse=is_worse)
 
 
@@ -96,7 +98,7 @@ def policy_movement(before: np.ndarray, after: np.ndarray, num_responses: int) -
 def check_movement(run: Run, step: int, kept: Movement, advice: str) -> None:
     """Record the movement of the saved model, and warn if it is small, unless training has failed in another way."""
     run.update_manifest(movement={"value": kept.value, "threshold": kept.threshold})
-    if kept.is_small and not was_raised("diverged", "last_policy_worse_than_start", "initial_policy"):
+    if kept.is_small and not was_raised(DIVERGED, FAILED_RESULT):
         message = f"the {kept.subject} has hardly moved: {kept.description}. {advice}"
         notify("hardly_moved", message, step=step, defer=True)
 

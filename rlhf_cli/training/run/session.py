@@ -202,7 +202,8 @@ class Run(Generic[ConfigT]):
     def show_closing_lines(self: Run[TrainingConfig], result: Sequence[str], extras: Sequence[str]) -> None:
         """End the output of a complete run; see `show_closing`."""
         if self.display is not None:
-            commands = next_commands(self.config, self.run_dir, read_manifest(self.run_dir))
+            finished = read_manifest(self.run_dir)
+            commands = [] if finished.get("failure") else next_commands(self.config, self.run_dir, finished)
             show_closing(self.display, result, extras, commands, rank_log(self.run_dir, 0))
 
     def finish_rows(self, kind: str, path: str, write: Callable[[], dict[str, float]]) -> dict[str, float]:
@@ -228,12 +229,14 @@ class Run(Generic[ConfigT]):
             self.record_end(**manifest_changes)
 
     def record_end(self, **manifest_changes: Any) -> None:
-        """Write the model card and the final manifest. Rank 0 only."""
+        """Write the model card and the final manifest, in which an unusable result fails the run. Rank 0 only."""
         notices.handler.collect()
         notices.handler.save()
         is_complete = manifest_changes.get("status") == "complete"
         if is_complete:
             write_model_card(self.run_dir, read_manifest(self.run_dir) | manifest_changes)
+            if failure := notices.failure():
+                manifest_changes |= {"status": "failed", "failure": failure}
         update_manifest(self.run_dir, **manifest_changes)
         if is_complete and not hasattr(self.config, "train"):
             new, earlier = notices.handler.closing_notices()

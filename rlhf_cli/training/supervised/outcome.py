@@ -1,4 +1,4 @@
-"""Check whether a finished supervised run has achieved anything, and give advice if it has not."""
+"""Check whether a finished supervised run has achieved anything, and fail it if its result has diverged."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from rlhf_cli.common.notices import notify, was_raised
+from rlhf_cli.common.notices import DIVERGED, FAILED_RESULT, fail_result, notify, was_raised
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.options.defaults import learning_rate_for, rates_for
 from rlhf_cli.options.schema import SupervisedConfig
@@ -19,6 +20,7 @@ from rlhf_cli.training.supervised.loop import Loop
 from rlhf_cli.training.supervised.samples import RUNS_ON, Row, has_ended
 
 CHANCE_LOSS = math.log(2)  # of a pair
+SPIKE = 5  # times the first loss; a small batch with a few confident errors reaches twice that by chance
 
 
 def check_outcome(config: SupervisedConfig, loop: Loop, step: int, evaluation: Mapping[str, Any]) -> None:
@@ -28,7 +30,7 @@ def check_outcome(config: SupervisedConfig, loop: Loop, step: int, evaluation: M
         evaluation: The result of `Objective.conclude`.
     """
     _check_movement(config, loop, step)
-    if not loop.run.ranks.is_main or was_raised("diverged"):
+    if not loop.run.ranks.is_main or was_raised(DIVERGED, FAILED_RESULT):
         return
     samples = loop.objective.samples
     if samples is not None and samples.checks_endings:
@@ -61,20 +63,21 @@ def find_divergence(last: Movement, losses: list[float]) -> str | None:
     """Describe how training has diverged, if it has.
 
     Args:
-        last: The movement of the last model. If it measures no loss, the training losses decide: they have spiked, and
-            ended no better than they began. A model that has collapsed to constant scores ends at chance.
+        last: The movement of the model. If it measures no loss, the training losses decide: they have spiked and ended
+            no better than they began, or have clearly doubled. A model with constant scores ends at chance.
     """
     if last.is_worse is not None or not losses:
         return last.description if last.is_worse else None
     start = max(losses[0], CHANCE_LOSS)
-    end = np.mean(losses[3 * len(losses) // 4 :])
-    if max(losses) > 2 * start and end > 0.95 * start:
+    final = losses[3 * len(losses) // 4 :]
+    end = np.mean(final)
+    if (max(losses) > SPIKE * start and end > 0.95 * start) or mean_of(loss - 2 * start for loss in final).is_clear:
         return f"its training loss went from {losses[0]:.3f} up to {max(losses):.3f}, and ended at {end:.3f}"
     return None
 
 
 def _check_movement(config: SupervisedConfig, loop: Loop, step: int) -> None:
-    """Warn if training has diverged, or if the weights of `step` give almost the initial outputs on the probe."""
+    """Fail if the weights of `step` have diverged. Warn if later ones have, or if they have hardly moved."""
     run = loop.run
     state = loop.state
     objective = loop.objective
@@ -88,13 +91,16 @@ def _check_movement(config: SupervisedConfig, loop: Loop, step: int) -> None:
     num_samples = max(num_rows, objective.total_steps * min(num_rows, config.train.global_batch_size))
     default_lr = learning_rate_for(rates, num_samples)
     lines = read_metrics(run.run_dir) if run.ranks.is_main else []
-    if evidence := find_divergence(last, [line["loss"] for line in lines if "loss" in line]):
-        result = "" if step == state.step else f" model/ is from step {step}."
+    losses = {line["step"]: line["loss"] for line in lines if "loss" in line}
+    kept = last if step == state.step else objective.movement(before, np.array(state.best_probe))
+    if evidence := find_divergence(last, list(losses.values())):
+        problem = f"the {last.subject} has diverged: {evidence}"
         advice = f"Run it again in a new run_dir with: {lower_rate(min(config.optim.lr, RATE_FACTOR * default_lr))}"
-        notify("diverged", f"the {last.subject} has diverged: {evidence}.{result} {advice}", defer=True)
-    kept = last
-    if step != state.step:
-        kept = objective.movement(before, np.array(state.best_probe))
+        # The loss of a step is measured on the weights of the step before.
+        if step == 0 or find_divergence(kept, [loss for number, loss in losses.items() if number <= step + 1]):
+            fail_result(f"{problem}. {advice}")
+        else:
+            notify(DIVERGED, f"{problem}. model/ is from step {step}, before that. {advice}", defer=True)
     if last.is_small:
         length = length_in_epochs(config, num_rows, run.ranks.world_size)
         advice = stronger_run(config, length, default_lr)

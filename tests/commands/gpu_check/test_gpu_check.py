@@ -168,7 +168,7 @@ def test_the_gain_of_a_fast_path_is_reported(tmp_path):
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])
-@pytest.mark.parametrize(("code", "passed"), [("slow_path", False), ("engine", False), ("slow_setup", True)])
+@pytest.mark.parametrize(("code", "passed"), [("slow_path", False), ("failed_result", False), ("slow_setup", True)])
 def test_a_comparison_that_a_run_fails_fails_its_case(code, passed, exit_code, tmp_path, monkeypatch):
     alarms = [{"name": name, "message": f"about {name}"} for name in ("few_steps", code)]
     monkeypatch.setattr(checks, "read_manifest", lambda run_dir: {"alarms": alarms})

@@ -8,11 +8,9 @@ from statistics import fmean, pstdev
 import pytest
 
 from rlhf_cli.commands import status
-from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.ppo.state import PpoState
-from rlhf_cli.store import artifacts
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, assert_same_run, equal, rows, said, weights
@@ -108,7 +106,7 @@ def test_the_peak_of_the_gold_is_delivered_until_a_longer_run_beats_it(ppo, root
     for name in ("eval_reward/gold", "eval_reward", "eval_kl", "objective/scores"):
         assert metrics[name] == peak[name] != last[name]
     assert "reward/gold" not in last
-    assert alarms(whole).items() >= {"select_by_drop": 2, "last_policy_worse_than_start": 2}.items()
+    assert alarms(whole).items() >= {"select_by_drop": 2}.items()
     status.main([str(whole)])
     for text in (said(whole), (whole / "model/README.md").read_text(), capsys.readouterr().out):
         assert "the policy from iteration 1 of 2" in text
@@ -153,8 +151,6 @@ def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(
     run(cut, *options, "ppo.num_iterations=3")
     assert_same_run(whole, cut, "model", "last_sound_policy", "last_policy")
     assert read_manifest(cut)["selection"]["kept_policies"] == {"last_sound_policy": 2}
-    warn_if_untrained(artifacts.find(cut / "last_sound_policy"))
-    assert "untrained_input" not in [notice.name for notice in notice_handler.notices]
 
 
 def test_an_extended_run_remembers_a_final_evaluation_that_it_does_not_repeat(ppo, root, tmp_path):
@@ -262,7 +258,7 @@ def test_raft_stops_when_the_gold_falls(root, run_on_ranks, tmp_path):
     assert alarms(tmp_path / "run")["select_by_drop"] == 2
 
 
-def test_a_collapsed_run_returns_to_its_start_or_warns_of_its_result(ppo, root, tmp_path):
+def test_a_collapsed_run_returns_to_its_start_or_fails_with_its_result(ppo, root, tmp_path):
     options = [*SMALL, f"reward.sources=[{source(root, 'falling')}]", "ppo.num_iterations=1", "ppo.ema=0.9"]
     options += ["ppo.missing_eos=subtract:1"]
     metrics = ppo.run(tmp_path / "best", *options)
@@ -271,7 +267,7 @@ def test_a_collapsed_run_returns_to_its_start_or_warns_of_its_result(ppo, root, 
     assert equal(weights(tmp_path / "best"), weights(ppo.policy))
     assert equal(weights(tmp_path / "best", "averaged_policy"), weights(tmp_path / "last"))
     assert equal(weights(tmp_path / "best", "last_policy"), weights(tmp_path / "last", "last_policy"))
-    assert "worse_than_start" in alarms(tmp_path / "last")
+    assert "worse than the initial" in read_manifest(tmp_path / "last")["failure"]
 
 
 def test_automatic_evaluations_do_not_change_training(ppo, root, tmp_path):

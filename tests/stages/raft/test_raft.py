@@ -11,8 +11,6 @@ import numpy as np
 import pytest
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.launch.job import checked
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.ppo_updates import naive_logprobs
@@ -167,18 +165,6 @@ def test_the_metrics_are_those_of_the_responses(learnt: Path) -> None:
     assert (metrics["optimizer_steps"], metrics["episodes"]) == (steps, 5 * 64)
     assert metrics["eval_reward"] == found[-1]["eval_reward"], "of the last policy, which is model/"
     assert metrics["raft/reward_selected"] == found[-1]["raft/reward_selected"]
-
-
-def test_a_stage_warns_of_a_best_policy_that_is_the_initial_one(raft, tmp_path, notice_handler):
-    learnt = tmp_path / "run"
-    flat = f"reward.sources=[{function(tmp_path / 'flat.py', '0.5')}]"
-    raft.run(learnt, flat, "raft.num_iterations=1", "raft.result=last", "raft.min_reward=null")
-    link = tmp_path / "link"
-    link.symlink_to(learnt / "best_policy")
-    for count, path in enumerate([learnt, learnt / "best_policy", link]):
-        checked(compose_stage("generate", [f"model.path={path}", f"data.path={raft.prompts}"]))
-        assert sum(notice.name == "untrained_input" for notice in notice_handler.notices) == count
-    assert notice_handler.notices[-1].message.endswith(f"use {learnt}")
 
 
 def test_models_beside_and_what_was_said(raft: Runs, learnt: Path) -> None:

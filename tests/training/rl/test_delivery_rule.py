@@ -132,7 +132,6 @@ def replay(job, stage="ppo", parts=lambda rewards: [rewards], **options):
     def save_weights(other_step):
         kept.intersection_update({other_step})
         kept.add(state.iteration)
-        return True
 
     for step, (gain, kl) in enumerate(zip(job.gains, job.kls, strict=True)):
         state.iteration = step
@@ -376,7 +375,7 @@ def test_a_shared_phrase_has_four_words_in_any_script(opening, is_collapse):
 def test_a_collapsed_result_says_so_if_no_other_policy_is_left():
     _, monitor = replay(BROKEN["blanks"])
     monitor.state.best_step = monitor.state.sound_step = None
-    assert "No eligible policy was kept" in choose_outcome(monitor.config, monitor.state).reason
+    assert "No other trained policy is eligible" in choose_outcome(monitor.config, monitor.state).reason
 
 
 def test_a_diverged_policy_is_not_recommended():

@@ -63,7 +63,7 @@ def test_the_gap_is_the_mean_over_the_tokens_of_the_current_weights():
     with_tool = replace(sample_of([-3.25, -3.0, -2.75]), response_ids=np.ones(5), loss_mask=np.arange(5) % 2 == 0)
     gap = gap_of([stale, from_data, with_tool])
     assert gap.metrics == {METRIC: (0.5 + 0.25 + 0 + 0.25) / 4}
-    assert not gap.alarms
+    assert not gap.fault
     assert gap_of([from_data, sample_of([-9.0], [ITERATION - 1])]) is None
 
 
@@ -89,14 +89,14 @@ def test_the_gap_is_the_mean_over_the_tokens_of_the_current_weights():
 def test_the_alarm_allows_for_rounding_and_for_the_filters_of_vllm(logprobs, options, is_wrong):
     gap = gap_of([sample_of(logprobs)], **options)
     assert gap.metrics[METRIC] == pytest.approx(abs(logprobs[0] + 3))
-    assert list(gap.alarms) == ["engine"] * is_wrong
+    assert bool(gap.fault) == is_wrong
 
 
 @pytest.mark.parametrize("value", [math.nan, -math.inf])
 def test_a_log_probability_that_is_not_finite_raises_the_alarm(value):
     gap = gap_of([sample_of([-3.0, value])])
     assert not gap.metrics
-    assert "not finite" in gap.alarms["engine"]
+    assert "not finite" in gap.fault
 
 
 def test_known_log_probabilities_save_the_pass():
@@ -205,18 +205,17 @@ def expected_gap(policy, exchanges, engine_logits):
     return np.mean(differences)
 
 
-def assert_alarm(run_dir, output, engine, policy, exchanges):
-    first = lines(run_dir)[0]
+def assert_failure(run_dir, engine, policy, exchanges):
+    (first,) = lines(run_dir)
     assert first[METRIC] == pytest.approx(expected_gap(policy, exchanges, lambda x: x.roll(1, -1)), abs=1e-3)
-    assert first["alarm/engine"] == 1
-    assert f"alarm engine: {engine}'s log-probabilities differ from the policy's by {first[METRIC]:.2f}" in output
-    assert ("engine", 1) in [(alarm["name"], alarm["step"]) for alarm in read_manifest(run_dir)["alarms"]]
+    failure = read_manifest(run_dir)["failure"]
+    assert f"{engine}'s log-probabilities differ from the policy's by {first[METRIC]:.2f}" in failure
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_a_wrong_built_in_engine_raises_the_alarm(run, runs, tmp_path, stage):
-    exchanges, output = run(stage, is_broken=True)
-    assert_alarm(tmp_path / "run", output, "the built-in engine", runs.policy, exchanges)
+def test_a_wrong_built_in_engine_fails_the_run(run, runs, tmp_path, stage):
+    exchanges, _ = run(stage, is_broken=True)
+    assert_failure(tmp_path / "run", "the built-in engine", runs.policy, exchanges)
 
 
 @pytest.mark.parametrize(
@@ -229,17 +228,17 @@ def test_a_wrong_built_in_engine_raises_the_alarm(run, runs, tmp_path, stage):
     ],
 )
 def test_a_healthy_built_in_engine_raises_none(run, tmp_path, stage, options):
-    _, output = run(stage, *options.split())
+    run(stage, *options.split())
     gaps = [line[METRIC] for line in lines(tmp_path / "run") if METRIC in line]
     assert len(gaps) >= 2
     assert max(gaps) <= (0.1 if "bf16" in options else 0)
-    assert "alarm engine" not in output
+    assert read_manifest(tmp_path / "run")["status"] == "complete"
 
 
 @pytest.mark.distributed
 def test_a_rank_without_a_checked_response_takes_part(run, runs, tmp_path):
-    exchanges, output = run("distill", "distill.batch_size=1", "deepspeed=zero3", ranks=2, is_broken=True)
-    assert_alarm(tmp_path / "run", output, "the built-in engine", runs.policy, exchanges)
+    exchanges, _ = run("distill", "distill.batch_size=1", "deepspeed=zero3", ranks=2, is_broken=True)
+    assert_failure(tmp_path / "run", "the built-in engine", runs.policy, exchanges)
 
 
 def cut_with_a_wrong_engine(ranks, **case):
@@ -255,7 +254,8 @@ def test_raft_judges_stored_responses_by_the_engine_that_generated_them(runs, ru
     run_on_ranks(1, f"{__name__}:cut_with_a_wrong_engine", **case)
     assert (run_dir / "samples/iteration_01" / ENGINE_GAP).is_file() == (phase == "tune")
     runs.run(run_dir, *options)
-    assert [(line[METRIC] > 0.5, "alarm/engine" in line) for line in lines(run_dir)] == [(True, True), (False, False)]
+    assert [line[METRIC] > 0.5 for line in lines(run_dir)] == [True]
+    assert read_manifest(run_dir)["status"] == "failed"
 
 
 @pytest.mark.slow
@@ -269,20 +269,18 @@ def test_a_wrong_vllm_raises_the_alarm_despite_a_filter(run, runs, tmp_path):
     program = tmp_path / "python"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{code}" "$@"\n')
     program.chmod(0o755)
-    exchanges, output = run(
-        "raft", "generation.engine=vllm", f"generation.vllm.python={program}", "generation.top_k=20"
-    )
+    exchanges, _ = run("raft", "generation.engine=vllm", f"generation.vllm.python={program}", "generation.top_k=20")
     top_k = TopKLogitsWarper(20)
     expected = expected_gap(runs.policy, exchanges, lambda logits: top_k(None, logits.roll(1, -1)))
     assert lines(tmp_path / "run")[0][METRIC] == pytest.approx(expected, abs=1e-4)
-    assert "alarm engine: vLLM's log-probabilities differ" in output
+    assert "vLLM's log-probabilities differ" in read_manifest(tmp_path / "run")["failure"]
 
 
 @pytest.mark.slow
 def test_the_filters_of_a_healthy_vllm_raise_none(run, runs, python, tmp_path):
-    exchanges, output = run("grpo", "generation.engine=vllm", f"generation.vllm.python={python}", "generation.top_k=2")
+    exchanges, _ = run("grpo", "generation.engine=vllm", f"generation.vllm.python={python}", "generation.top_k=2")
     top_k = TopKLogitsWarper(2)
     expected = expected_gap(runs.policy, exchanges, lambda logits: top_k(None, logits))
     assert expected > 0.5
     assert lines(tmp_path / "run")[0][METRIC] == pytest.approx(expected, abs=1e-4)
-    assert "alarm engine" not in output
+    assert read_manifest(tmp_path / "run")["status"] == "complete"

@@ -12,21 +12,21 @@ from rlhf_cli.options.schema import STAGES
 from rlhf_cli.reporting import model_card
 from rlhf_cli.training.rl.evaluation.delivery import Delivery
 from rlhf_cli.training.rl.evaluation.held_out import update_stored_values
-from rlhf_cli.training.rl.evaluation.outcome import check_worse_than_start, choose_outcome
+from rlhf_cli.training.rl.evaluation.outcome import choose_outcome
 from rlhf_cli.training.rl.loop import IterationLoop
 from tests.support.monitored import evaluate, monitor_of
 
 
-def evaluated(rewards, unsaved=(), stage="ppo", **options):
-    """A loop after evaluations with these rewards: a list by prompt, or one for two prompts. None is logged as 0."""
+def evaluated(rewards, stage="ppo", **options):
+    """A loop after evaluations with these rewards: a list by prompt, or one for 8 prompts. None is logged as 0."""
     loop = object.__new__(IterationLoop)
     loop.monitor = monitor_of(stage, [{"type": "math"}], **options)
     loop.config = loop.monitor.config
     loop.state = loop.monitor.state
     loop.models = SimpleNamespace(config=loop.config, average=None)
     for iteration, reward in enumerate(rewards):
-        by_prompt = reward if isinstance(reward, list) else [reward] * 2
-        evaluate(loop.monitor, iteration, {"reward": by_prompt}, iteration not in unsaved)
+        by_prompt = reward if isinstance(reward, list) else [reward] * 8
+        evaluate(loop.monitor, iteration, {"reward": by_prompt})
     return loop
 
 
@@ -39,7 +39,7 @@ def outcome_of(rewards, **more):
     ("rewards", "result"),
     [
         ([[1, None, None, None], [1, 1, 1, 1], [1, 0, 0, 0]], 1),
-        ([[1, 1, 1, 1], [2, None, None, None], [1, 0, 0, 0]], 0),
+        ([[1] * 8, [2] + [None] * 7, [0] * 8], 0),
         ([[9] * 8 + [None] * 12, [1] * 20, [0] * 20], 1),
         ([[1, 1] + [None] * 62, [0, 0] + [1] * 62, [1, 1] + [0] * 62], 1),
         ([[1, 1] + [None] * 62, [1, 1] + [1, 0] * 31, [0, 0] + [0, 1] * 30 + [1, 1]], 2),
@@ -55,19 +55,6 @@ def test_an_unscored_evaluation_is_never_the_best(stage):
     assert outcome_of([None, -1, -2], stage=stage).iteration == 1
 
 
-@pytest.mark.parametrize(
-    ("rewards", "unsaved", "result"), [([0, 5, 1], [1, 2], 2), ([2, 5, 1], [1], 0), ([0, 5, 1], [0, 1, 2], 2)]
-)
-def test_a_peak_that_could_not_be_saved_is_reported(rewards, unsaved, result):
-    outcome = outcome_of(rewards, unsaved=unsaved)
-    assert outcome.iteration == result
-    assert "Iteration 1 would have been chosen, but saving its weights failed" in outcome.reason
-
-
-def test_an_unsaved_policy_that_was_overtaken_is_not_reported():
-    assert "would have been" not in outcome_of([0, 5, 6, 1], unsaved=[1]).reason
-
-
 def test_a_divergence_gives_one_notice_and_logs_all_of_its_symptoms(notice_handler):
     loop = evaluated([[1.0, 1.1]])
     loop.state.iteration = 1
@@ -77,7 +64,6 @@ def test_a_divergence_gives_one_notice_and_logs_all_of_its_symptoms(notice_handl
     )
     metrics = {}
     loop.monitor.check_evaluation(metrics, lambda other_step: True)
-    check_worse_than_start(loop.config, loop.state, choose_outcome(loop.config, loop.state))
     assert [notice.name for notice in notice_handler.notices] == ["diverged"]
     assert {"alarm/diverged", "alarm/blank_rise", "alarm/ended_drop"} <= metrics.keys()
 
@@ -116,14 +102,14 @@ def test_shipped_recipes_follow_todays_defaults(stage):
 def test_the_best_weights_survive_if_the_order_of_the_kept_policies_changes():
     """An upgrade scores them again."""
     loop = evaluated([0, -1])
-    loop.state.evaluations[1]["values"]["reward"] = [2, 2]
-    evaluate(loop.monitor, 2, {"reward": [1, 1]})
+    loop.state.evaluations[1]["values"]["reward"] = [2] * 8
+    evaluate(loop.monitor, 2, {"reward": [1] * 8})
     assert choose_outcome(loop.config, loop.state).iteration == loop.state.best_step == 1
 
 
 def test_stored_gains_follow_the_values_by_which_the_run_has_chosen(tmp_path):
     loop = evaluated([-3, 1])
     path = tmp_path / "samples/eval_00000001.jsonl"
-    write_rows(path, [{"response": "a", "score": 1, "gain": 2}] * 2)
+    write_rows(path, [{"response": "a", "score": 1, "gain": 2}] * 8)
     update_stored_values(loop.config, loop.state, tmp_path)
-    assert read_rows(path, bool)[0] == [{"response": "a", "score": 1, "gain": 4}] * 2
+    assert read_rows(path, bool)[0] == [{"response": "a", "score": 1, "gain": 4}] * 8

@@ -11,8 +11,6 @@ from rlhf_cli.commands.report.ranking import rank_settings
 from rlhf_cli.commands.report.results import results
 from rlhf_cli.commands.report.runs import read_run
 from rlhf_cli.common.stats.means import Z_95, t_quantile
-from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.launch.job import checked
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reporting.tables import with_interval
 from rlhf_cli.store.manifest import read_manifest
@@ -90,7 +88,7 @@ def test_every_place_gives_the_plain_gain_although_training_ranks_truncated_resp
     assert [second["gain"], second["reward"] - first["reward"]] == pytest.approx([gain, gain])
 
 
-def test_a_run_that_delivers_its_initial_policy_says_so_and_so_do_later_stages(run_on_ranks, tmp_path, notice_handler):
+def test_a_run_that_delivers_its_initial_policy_fails_and_says_why(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
     code = "def score(completions, trainer_state, **_):\n    return [-trainer_state.global_step] * len(completions)\n"
@@ -104,12 +102,7 @@ def test_a_run_that_delivers_its_initial_policy_says_so_and_so_do_later_stages(r
     assert "mean length" not in shown
     for row in rows(run_dir / "samples/eval_00000002.jsonl")[:2]:
         assert repr(row["response"])[:30] in said(run_dir)
-    ranked = rank_settings({"run": [read_run(run_dir, "run")]}).table.rows[0]
-    assert (ranked[2].split()[0], ranked[4]) == ("0.000", "-2.000")
-
-    for count, path in enumerate([run_dir / "last_policy", run_dir, run_dir / "model"]):
-        checked(compose_stage("generate", [f"model.path={path}", f"data.path={runs.prompts}"]))
-        assert sum(notice.name == "untrained_input" for notice in notice_handler.notices) == count
+    assert "model/ is the initial policy" in read_run(run_dir, "run").failure
 
 
 def test_a_resumed_run_ends_with_the_responses_of_the_policy_that_it_delivers(run_on_ranks, tmp_path):

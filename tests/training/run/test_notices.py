@@ -99,7 +99,7 @@ def test_a_full_disk_does_not_end_the_run(tmp_path):
 
 def test_a_warning_of_the_command_is_only_named_by_its_run(tmp_path):
     record_notices()
-    notify("untrained_input", "untrained")
+    notify("hardly_moved", "untrained")
     notices.hand_over(tmp_path)
     new, earlier = notice_handler(tmp_path, print).closing_notices()
     assert (new, [notice.message for notice in earlier]) == ([], ["untrained"])

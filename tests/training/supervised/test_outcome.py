@@ -126,12 +126,14 @@ def test_a_useless_run_warns_and_a_useful_one_does_not(stage, more, run):
 
 
 @pytest.mark.parametrize(("stage", "more"), [("sft", "generation.num_prompts=0"), ("rm", "rm.head=random")])
-def test_a_diverged_run_gets_one_notice_and_a_lower_rate(stage, more, run, run_on_ranks, pairs, tmp_path):
+def test_a_diverged_run_fails_and_is_given_a_lower_rate(stage, more, run, run_on_ranks, pairs, tmp_path):
     deep = train_policy(run_on_ranks, pairs, tmp_path / "deep", num_layers=4)  # whose loss explodes at this rate
     held_out = ["data.validation_split_percentage=10", "train.eval_every=2", "train.early_stopping.patience=9"]
     run_dir, _ = run(stage, "run", more, *held_out, f"model.path={deep}", "train.max_steps=6", "optim.lr=30")
-    assert alarms(run_dir).keys() - {"inherited_leakage"} == {"diverged"}
-    assert float(alarms(run_dir)["diverged"].rpartition("optim.lr=")[2]) < 0.01, "a third of the rate is still too high"
+    assert alarms(run_dir).keys() - {"inherited_leakage"} == {"failed_result"}
+    assert float(read_manifest(run_dir)["failure"].rpartition("optim.lr=")[2]) < 0.01, (
+        "a third of the rate is still too high"
+    )
 
 
 @pytest.mark.parametrize(
@@ -139,6 +141,8 @@ def test_a_diverged_run_gets_one_notice_and_a_lower_rate(stage, more, run, run_o
     [
         ([0.69, 9.0, 3.0, 0.69], True),  # collapsed to constant scores
         ([0.69, 2.0, 0.6, 0.4], False),  # recovered
+        ([0.69, 1.6, 0.5, 0.7], False),  # one batch with confident errors
+        ([0.69] + [2.5, 2.6] * 16, True),  # stuck far above its start
         ([0.69, 0.75, 0.66, 0.71], False),  # idle
         ([0.1, 0.5, 0.2, 0.3], False),  # a trained model, whose first batch was easy
     ],
@@ -213,7 +217,7 @@ def test_a_policy_that_rl_hardly_moved(stage, run_on_ranks, tmp_path):
     assert movement(strong) == pytest.approx((ratios - 1 - np.log(ratios)).sum() / len(probe), rel=1e-3)
 
 
-def test_raft_warns_if_its_best_policy_is_the_initial_one(run_on_ranks, tmp_path):
+def test_raft_fails_if_its_best_policy_is_the_initial_one(run_on_ranks, tmp_path):
     runs = Runs("raft", tmp_path, run_on_ranks)
     code = (
         "def score(completions, trainer_state, **_):\n    return [5 - trainer_state.global_step] * len(completions)\n"
@@ -222,7 +226,7 @@ def test_raft_warns_if_its_best_policy_is_the_initial_one(run_on_ranks, tmp_path
     falling = f"{{type: function, path: {tmp_path}/falling.py, function: score}}"
     runs.run(tmp_path / "run", f"reward.sources=[{falling}]", "raft.num_iterations=1", "optim.lr=0.01")
     assert movement(tmp_path / "run") == 0
-    assert "last_policy/" in alarms(tmp_path / "run")["initial_policy"]
+    assert "last_policy/" in read_manifest(tmp_path / "run")["failure"]
 
 
 def test_grpo_says_its_name_and_stores_its_alarms_across_a_resume(run_on_ranks, tmp_path):

@@ -7,15 +7,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import numpy as np
 from torch import Tensor
 
-from rlhf_cli.common.notices import notify
+from rlhf_cli.common.notices import fail_result
 from rlhf_cli.training.rl.evaluation.before_after import describe_length, describe_response
-from rlhf_cli.training.rl.evaluation.outcome import (
-    check_worse_than_start,
-    choose_outcome,
-    final_metrics,
-    selection_entry,
-)
+from rlhf_cli.training.rl.evaluation.outcome import choose_outcome, final_metrics, selection_entry
 from rlhf_cli.training.rl.evaluation.summary import describe_gain, describe_kept, describe_last_policy, why_not_best
+from rlhf_cli.training.rl.evaluation.verdict import find_failure
 from rlhf_cli.training.rl.models import CRITIC, Models
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.model.writer import MODEL
@@ -93,17 +89,15 @@ class Delivery:
         return kept
 
     def check(self, measure_probe: Callable[[], list[float]], advice: str) -> None:
-        """Warn if the result is worse than the initial policy, or close to it. All ranks call it.
+        """Fail the run if its result is unusable, and warn if it is close to the initial policy. All ranks call it.
 
         Args:
             advice: What to change if the policy has hardly moved.
         """
         state = self.state
         iteration = self.outcome.iteration
-        check_worse_than_start(self.config, state, self.outcome)
-        if self.is_untrained:
-            message = f"model/ is the initial policy, without any of this run's training; {LAST}/ is the trained one"
-            notify("initial_policy", message, defer=True)
+        if failure := find_failure(self.config, state, self.outcome):
+            fail_result(failure)
         if not state.probe:
             return
         probe = measure_probe() if iteration == state.iteration else self._kept_probe()

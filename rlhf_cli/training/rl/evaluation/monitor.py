@@ -93,7 +93,8 @@ class Monitor:
     @property
     def is_last(self) -> bool:
         """Whether no iteration follows."""
-        return self.state.iteration >= self.config.iterations.num_iterations or self.state.halted
+        state = self.state
+        return state.iteration >= self.config.iterations.num_iterations or state.halted or bool(state.engine_fault)
 
     def is_scheduled(self, num_prompts: int) -> bool:
         """Whether a run that continues evaluates the current policy. The answer is the same after that evaluation."""
@@ -102,12 +103,11 @@ class Monitor:
         has_changed = state.needs_evaluation or state.evaluated_on_change == state.iteration
         return has_changed or state.iteration == 0 or (every > 0 and state.iteration % every == 0)
 
-    def check_evaluation(self, metrics: dict[str, float], save_weights: Callable[[int | None], bool]) -> None:
+    def check_evaluation(self, metrics: dict[str, float], save_weights: Callable[[int | None], None]) -> None:
         """Add the alarms of an evaluation to its metrics, and keep its policy if that may become the result.
 
         Args:
-            save_weights: Saves the current weights, deletes older ones but those of the given iteration, and returns
-                whether it succeeded.
+            save_weights: Saves the current weights, and deletes older ones but those of the given iteration.
         """
         config = self.config
         state = self.state
@@ -143,7 +143,7 @@ class Monitor:
                 notify("uniform_responses", message, step=self.state.iteration, subject=name)
         return find_alarms(symptoms, watched, config)
 
-    def _keep(self, keeps_last_eligible: bool, save_weights: Callable[[int | None], bool]) -> None:
+    def _keep(self, keeps_last_eligible: bool, save_weights: Callable[[int | None], None]) -> None:
         """Save the weights of an eligible policy if it is the best so far, or if a later one may be ineligible."""
         state = self.state
         choice = choice_of(self.config, state)
@@ -154,9 +154,7 @@ class Monitor:
         is_best = choice.best == state.iteration
         if choice.faults[state.iteration] or not (is_best or keeps_last_eligible):
             return
-        if not save_weights(None if is_best else state.best_step):
-            state.lost_steps.append(state.iteration)
-            return
+        save_weights(None if is_best else state.best_step)
         state.sound_step = state.iteration if keeps_last_eligible else None
         state.sound_eval = state.last_eval
         if is_best:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from rlhf_cli.common.notices import COLLAPSE, DIVERGED, notify
+from rlhf_cli.common.notices import COLLAPSE, DIVERGED
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.stages.rl import HOLD_OUT, SelectionPlan
@@ -14,7 +13,7 @@ from rlhf_cli.training.rl.evaluation.selection import KL_ALARM, Choice, Faults, 
 from rlhf_cli.training.rl.evaluation.signs import sign_limits
 from rlhf_cli.training.rl.state import RlState
 
-WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
+RECOVERED_ERRORS = 2.0  # standard errors of the gain that outweighs an earlier divergence
 COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")
 
 
@@ -38,14 +37,14 @@ class Outcome(NamedTuple):
     is_routine: bool = False
 
 
-def choice_of(config: RlConfig, state: RlState, further_steps: Sequence[int] = ()) -> Choice:
+def choice_of(config: RlConfig, state: RlState) -> Choice:
     """Choose among the current policy, which has just been evaluated, and those whose weights are kept."""
     plan = config.selection
     assert plan is not None
     assert plan.measure is not None
     assert config.alarms is not None
     signs = sign_limits(config.alarms) if config.has_learned_reward else {}
-    steps = {state.best_step, state.sound_step, state.iteration, *further_steps}
+    steps = {state.best_step, state.sound_step, state.iteration}
     candidates = [evaluation for evaluation in state.evaluations if evaluation["iteration"] in steps]
     return choose(candidates, Rule(plan.measure, config.max_kl, signs))
 
@@ -73,11 +72,10 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     if not plan.chooses:
         reason = f"{last}, as {config.stage}.result=last requests."
         return Outcome(state.iteration, False, reason, faults=faults, is_routine=not (is_average or faults))
-    lost = _lost_policy(config, state, choice)
     if choice.result == state.iteration:
-        caveat = lost or _why_last(state, plan.measure, faults)
+        caveat = _why_last(state, plan.measure, faults)
         return Outcome(state.iteration, False, f"{last}.{caveat}", faults=faults, is_routine=not (is_average or caveat))
-    reason = _because(state, choice.result, _why_earlier(state, plan.measure, choice)) + lost
+    reason = _because(state, choice.result, _why_earlier(state, plan.measure, choice))
     if own_faults := choice.faults[choice.result]:
         reason += f" No eligible policy was kept, and in this one {', and '.join(own_faults.values())}."
     advice = "" if _has_diverged(state, plan.measure) else _advice(config.stage, choice.result, faults)
@@ -89,16 +87,9 @@ def _because(state: RlState, iteration: int, why: str) -> str:
     return f"{which} of {state.iteration}, because {why}."
 
 
-def _lost_policy(config: RlConfig, state: RlState, choice: Choice) -> str:
-    wanted = choice_of(config, state, state.lost_steps).result
-    if wanted in (choice.result, state.iteration) or wanted not in state.lost_steps:
-        return ""
-    return f" Iteration {wanted} would have been chosen, but saving its weights failed."
-
-
 def _why_last(state: RlState, measure: str, faults: Faults) -> str:
     if faults:
-        return f" No eligible policy was kept, so it is delivered although {', and '.join(faults.values())}."
+        return f" No other trained policy is eligible, so it is delivered although {', and '.join(faults.values())}."
     last = state.evaluations[-1]
     count = num_scored(last, measure)
     if not count:
@@ -131,7 +122,7 @@ def _advice(stage: str, result: int, faults: Faults) -> str:
 def _has_diverged(state: RlState, measure: str | None) -> bool:
     """Whether training has diverged, and has not recovered to a clear gain since."""
     gain = paired_gain(state.evaluations, state.iteration, measure)
-    return DIVERGED in state.raised and not (gain is not None and gain.exceeds(WORSE_ERRORS))
+    return DIVERGED in state.raised and not (gain is not None and gain.exceeds(RECOVERED_ERRORS))
 
 
 def selection_entry(
@@ -149,27 +140,6 @@ def selection_entry(
         "collapsed": has_diverged or any(name in COLLAPSE for name in outcome.faults),
         "kept_policies": kept_policies,
     }
-
-
-def check_worse_than_start(config: RlConfig, state: RlState, outcome: Outcome) -> None:
-    """Warn if the result or else the last policy is clearly below the initial one."""
-    plan = config.selection
-    if plan is None:
-        return
-    for iteration in (outcome.iteration, state.iteration):
-        gain = paired_gain(state.evaluations, iteration, plan.measure)
-        if gain is None or not (fall := gain._replace(mean=-gain.mean)).exceeds(WORSE_ERRORS):
-            continue
-        is_result = iteration == outcome.iteration
-        who = f"the policy of iteration {iteration}, the result," if is_result else "the last policy"
-        message = f"{who} is worse than the initial one: eval_{plan.measure} fell by {describe(fall)}"
-        message += f". Lower optim.lr, {config.stronger_penalty} or train for fewer iterations"
-        if is_result and not plan.chooses:
-            message += f"; {config.stage}.result=best keeps the best policy"
-        if is_result or DIVERGED not in state.raised:
-            code = "worse_than_start" if is_result else "last_policy_worse_than_start"
-            notify(code, message, step=iteration, defer=True)
-        return
 
 
 def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) -> dict[str, float]:

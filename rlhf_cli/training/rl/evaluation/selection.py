@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from rlhf_cli.common.stats.means import CLEAR_ERRORS
 from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
 from rlhf_cli.training.rl.evaluation.record import Evaluation, difference, num_scored
 from rlhf_cli.training.rl.evaluation.signs import exceeded_signs
@@ -37,7 +38,8 @@ def choose(evaluations: Sequence[Evaluation], rule: Rule) -> Choice:
     """Choose the last eligible policy, unless the best one beats it by two standard errors.
 
     The initial policy has no KL and no risen sign, so it is eligible. If it is not among the evaluations and no
-    other policy is eligible, the earliest one takes its place.
+    other policy is eligible, the earliest one takes its place. Since it fails the run as a result, it replaces a
+    trained policy only for a lead or a fault that is clear.
 
     Args:
         evaluations: At least one, in the order of their iterations.
@@ -47,7 +49,18 @@ def choose(evaluations: Sequence[Evaluation], rule: Rule) -> Choice:
     last = eligible[-1]
     best = _best(eligible, rule.measure)
     result = best if difference(best, last, rule.measure).exceeds(LEAD_ERRORS) else last
+    if result["iteration"] == 0:
+        trained = last if last["iteration"] else evaluations[-1]
+        if not (difference(result, trained, rule.measure).is_clear or _has_clear_fault(trained, rule)):
+            result = trained
     return Choice(result["iteration"], best["iteration"], last["iteration"], faults)
+
+
+def _has_clear_fault(evaluation: Evaluation, rule: Rule) -> bool:
+    """The difference of two fractions of N responses has a standard error of at most √(1 / 2N)."""
+    chance = CLEAR_ERRORS / math.sqrt(2 * len(evaluation["values"][rule.measure]))
+    limits = {name: max(limit, chance) for name, limit in rule.signs.items()}
+    return bool(faults_of(evaluation, rule._replace(signs=limits)))
 
 
 def exceeds_kl_limit(kl: float, length: float, max_kl: float) -> bool:

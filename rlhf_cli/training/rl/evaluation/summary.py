@@ -95,7 +95,7 @@ def why_not_best(config: RlConfig, state: RlState, outcome: Outcome) -> str:
     if best is None or result is None or plan.measure is None:
         return ""
     lead = difference(best, result, plan.measure)
-    if not lead.num_values or lead.mean < 0 or lead.exceeds(LEAD_ERRORS):
+    if not lead.num_values or lead.mean < 0 or (state.best_step and lead.exceeds(LEAD_ERRORS)):
         return ""
     rival = f"iteration {outcome.iteration}"
     if lead.mean == 0:

@@ -3,7 +3,7 @@
 1. Write model/, after last_policy/ if it is the initial policy. On a full disk, the run fails and tries to save a
    checkpoint of the last step.
 2. Write the other models. One that does not fit is skipped, and so are steps 4 and 5.
-3. Set the status to complete. Later failures only warn.
+3. Set the status to complete, or to failed if the result is unusable, which skips step 5. Later failures only warn.
 4. Save the final state of PPO or GRPO, like an automatic checkpoint.
 5. Delete the half-hourly checkpoint. Automatic checkpoints are deleted sooner if that makes space for a result.
 
@@ -227,25 +227,14 @@ class Checkpointer:
 
     # --- kept weights
 
-    def keep_weights(
-        self, source: WeightSource, step: int, other_step: int | None = None, is_optional: bool = False
-    ) -> bool:
-        """Keep this step's weights in place of earlier ones, and return whether that succeeded.
+    def keep_weights(self, source: WeightSource, step: int, other_step: int | None = None) -> None:
+        """Keep this step's weights in place of earlier ones. Raises RunFailed rather than train on over the only copy.
 
         Args:
             other_step: An earlier step whose weights are still needed.
-            is_optional: Warn instead of raising RunFailed, and leave disk space for model/.
         """
         other_steps = kept_steps(vars(self._state) | {"best_step": other_step, "sound_step": None})
-        try:
-            self._kept.keep(source, step, other_steps, reserved_bytes=source.num_bytes if is_optional else 0)
-        except RunFailed as error:
-            if not is_optional:
-                raise
-            consequence = f"Training continues, but cannot return to the policy of iteration {step}"
-            notify("write_failed", f"{error}. {consequence}", step=step, subject="best weights")
-            return False
-        return True
+        self._kept.keep(source, step, other_steps)
 
     def load_weights(self, step: int) -> Weights:
         """Return the kept weights of a step on rank 0, and {} on the others."""
@@ -273,9 +262,9 @@ class Checkpointer:
 
         1. Write the required models.
         2. Write the other models. One that cannot be written is skipped with a warning.
-        3. Set the status to `complete`. Nothing that happens later fails the run.
+        3. Set the status to `complete`, or to `failed` for an unusable result. Nothing later changes it.
         4. Save the final state.
-        5. Delete the checkpoints and weights that only served to get here, unless a model was skipped.
+        5. Delete the checkpoints and weights that only served to get here, unless it failed or skipped a model.
 
         Args:
             outputs: The models by directory, including `MODEL`.
@@ -300,7 +289,8 @@ class Checkpointer:
             return written  # the checkpoints may be the only copy of the skipped weights
         if keeps_final_state:
             self._save_final_state()
-        self._delete_unneeded(keeps_final_state)
+        if notices.failure() is None:
+            self._delete_unneeded(keeps_final_state)
         return written
 
     @contextmanager

@@ -43,15 +43,15 @@ class KeptWeights:
         self._held: dict[int, Gather] = {}
         self._bytes_per_step = 0
 
-    def keep(self, source: WeightSource, step: int, other_steps: Collection[int], reserved_bytes: int) -> None:
+    def keep(self, source: WeightSource, step: int, other_steps: Collection[int]) -> None:
         """Keep the current weights, and drop older ones except those of `other_steps`. All ranks call it.
 
         Raises:
-            RunFailed: On all ranks, if the weights cannot be written with `reserved_bytes` left free.
+            RunFailed: On all ranks, if the weights cannot be written.
         """
         self._bytes_per_step = source.num_bytes
         if source.hold is None:
-            self._write(source.gather, step, reserved_bytes)
+            self._write(source.gather, step)
         else:
             self._held = {kept: gather for kept, gather in self._held.items() if kept in other_steps}
             self._held[step] = source.hold()
@@ -89,11 +89,11 @@ class KeptWeights:
         for path in {*root.glob("best_*"), *root.glob(".best_*")} - directories:
             shutil.rmtree(path, ignore_errors=True)
 
-    def _write(self, gather: Gather, step: int, reserved_bytes: int = 0) -> None:
+    def _write(self, gather: Gather, step: int) -> None:
         weights = gather()
         with checkpoint.failing_together(DESCRIPTION):
             if self._ranks.is_main:
-                check_space(self._run_dir, self._bytes_per_step + reserved_bytes, DESCRIPTION)
+                check_space(self._run_dir, self._bytes_per_step, DESCRIPTION)
                 names = {tensor.data_ptr(): name for name, tensor in weights.items()}  # tied embeddings: one is enough
                 with directory_aside(best_dir(self._run_dir, step)) as temp_dir:
                     save_file({name: weights[name] for name in names.values()}, temp_dir / FILE)

@@ -133,13 +133,19 @@ def test_no_checkpoint_gives_way_if_requested_too_small_or_current(
     assert stored(tmp_path) == expected
 
 
-@pytest.mark.parametrize(("is_held", "step", "subject"), [(True, 1, "last_policy"), (False, 3, "best weights")])
-def test_space_for_one_model_goes_to_the_result(tmp_path, limit_disk, notice_handler, is_held, step, subject):
+def test_a_run_stops_rather_than_train_over_its_best_weights(tmp_path, limit_disk):
+    limit_disk(0)
+    run = StandInRun(tmp_path, best_step=1, is_held=False)
+    with pytest.raises(RunFailed, match="best weights"):
+        run.train(3)
+    assert run.state.number == 1
+
+
+def test_space_for_one_model_goes_to_the_result(tmp_path, limit_disk, notice_handler):
     limit_disk(1)
     (tmp_path / "last_policy").mkdir()  # from before the run was extended
-    assert StandInRun(tmp_path, best_step=1, is_held=is_held).train(3).finalize(keeps_final_state=True) == ["model"]
+    assert StandInRun(tmp_path, best_step=1, is_held=True).train(3).finalize(keeps_final_state=True) == ["model"]
     assert read_manifest(tmp_path)["status"] == "complete"
-    assert steps_in(tmp_path / "model") == step
+    assert steps_in(tmp_path / "model") == 1
     assert not (tmp_path / "last_policy").exists()
-    skipped_state = set() if is_held else {"final state"}
-    assert {notice.subject for notice in notice_handler.notices} == {"checkpoint", subject} | skipped_state
+    assert {notice.subject for notice in notice_handler.notices} == {"checkpoint", "last_policy"}
