@@ -38,13 +38,17 @@ class RowCounts:
 
 
 def check_coverage(
-    sources: Sequence[RewardSourceConfig], splits: Mapping[str, Iterable[ScoredText]], needs_all_sources: bool = True
+    sources: Sequence[RewardSourceConfig],
+    splits: Mapping[str, Iterable[ScoredText]],
+    needs_all_sources: bool = True,
+    needs_all_prompts: bool = False,
 ) -> dict[str, RowCounts]:
     """Count the rows of each source, and warn of those with none. If no source can skip a row, none is read.
 
     Args:
         splits: One text for each row, by the split's name in messages.
         needs_all_sources: If false, the errors are only warnings while a weighted source applies to some row.
+        needs_all_prompts: An unscored training prompt is an error.
 
     Raises:
         DataError: A source applies to no row, or its `where` names a column that no row has.
@@ -69,7 +73,10 @@ def check_coverage(
             count = f"{counts.num_unscored:,} of {counts.num_rows:,} {split}"
             problem = f"no weighted reward source applies to {count}, so they are unscored"
             advice = "Give them the values that a source's `where` selects, add a source for them, or remove them"
-            notify("unscored", f"{problem}; the first is {counts.first_unscored}. {advice}", subject=split)
+            message = f"{problem}; the first is {counts.first_unscored}. {advice}"
+            if needs_all_prompts and split == TRAINING:
+                raise DataError(f"reward.sources: {message}. To run with them unscored, set data.on_bad_row=skip")
+            notify("unscored", message, subject=split)
     return coverage
 
 
@@ -157,7 +164,7 @@ class _Survey:
                 notify("suspect_data", f"{self.key}.where: {problem}; {self._values(column)}")
         if self.num_foreign:
             advice = f"Other tasks' plain references are still graded, so select the math rows with {self.key}.where"
-            notify("suspect_data", f"{self._foreign}. {advice}")
+            notify("reward_input", f"{self._foreign}. {advice}")
 
     @property
     def _foreign(self) -> str:

@@ -88,7 +88,7 @@ def load_models(
     """Load all models, with the checkpoint's weights if the run resumes. Checks that need no model come first."""
     for name, verdict in stored_verdicts(config.reward):
         run.detail(f"reward {name}: {verdict}")
-    from_main(lambda: check_reward_rows(config, prompts))
+    from_main(lambda: check_reward_rows(config, prompts, is_resumed=checkpointer.resumed_from is not None))
     run.announce("loading the models")
     check_functions(config.reward)
     fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them

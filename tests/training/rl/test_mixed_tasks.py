@@ -33,7 +33,9 @@ def test_each_response_gets_the_reward_of_its_task(ppo, tmp_path):
     sources = ", ".join(f"{{{own}, where: {{task: {task}}}}}" for own, task in zip(options, TASKS, strict=False))
     words = ["ppo.num_iterations=1", "ppo.rollout_batch_size=4", "ppo.num_mini_batches=1", "train.micro_batch_size=2"]
     words += ["ppo.frozen=shard", "ppo.missing_eos=none", "generation.max_new_tokens=3", f"reward.sources=[{sources}]"]
-    ppo.run(tmp_path / "run", *words, *data(tmp_path, TASKS, TASKS), ranks=2)
+    words += data(tmp_path, TASKS, TASKS)
+    assert "data.on_bad_row=skip" in ppo.run(tmp_path / "refused", *words, refused=True)
+    ppo.run(tmp_path / "run", *words, "data.on_bad_row=skip", ranks=2)
     for name in ("iteration_00000000", "eval_00000001"):
         responses = rows(tmp_path / "run" / "samples" / f"{name}.jsonl")
         assert len(responses) == 4
@@ -95,6 +97,6 @@ def test_the_dry_run_counts_a_judges_share_of_training_and_of_the_evaluations(pp
 
 def test_the_dry_run_counts_the_prompts_of_a_model_too(ppo, tmp_path, capsys):
     sources = f"reward.sources=[{{type: math, where: {{task: a}}}}, {{path: {ppo.reward}, where: {{task: [b, c]}}}}]"
-    dry_run(compose_stage("ppo", ppo.words(sources, *data(tmp_path, "abcdef", "ab"))).config, 1)
+    dry_run(compose_stage("ppo", ppo.words(sources, "data.on_bad_row=skip", *data(tmp_path, "abcdef", "ab"))).config, 1)
     shown = " ".join(capsys.readouterr().out.split())
     assert [count for count in range(7) if f"{count} of 6 training prompts" in shown] == [1, 2, 3]

@@ -15,14 +15,15 @@ from rlhf_cli.training.run.data.subsets import pick_prompts
 MORE_PROMPTS = "Hold out more of its rows, or raise eval.num_prompts"
 
 
-def check_reward_rows(config: RlConfig, prompts: PreparedPrompts) -> dict[str, RowCounts]:
+def check_reward_rows(config: RlConfig, prompts: PreparedPrompts, is_resumed: bool = False) -> dict[str, RowCounts]:
     """`check_coverage` for an RL run. Raises DataError also if training or eval.select_by is left without a score."""
     sources = config.reward.sources
     if not any(map(may_skip_rows, sources)):
         return {TRAINING: RowCounts(), EVALUATED: RowCounts()}
     train = () if config.models.has_teacher else prompts.train  # distillation only evaluates with its sources
     evaluated, _ = pick_prompts(prompts, config.eval, sources)
-    coverage = check_coverage(sources, {TRAINING: map(prompt_text, train), EVALUATED: map(prompt_text, evaluated)})
+    splits = {TRAINING: map(prompt_text, train), EVALUATED: map(prompt_text, evaluated)}
+    coverage = check_coverage(sources, splits, needs_all_prompts=config.data.on_bad_row == "error" and not is_resumed)
     if train:
         _check_training(config, coverage[TRAINING])
     if train and evaluated:
