@@ -214,11 +214,10 @@ def test_the_summary_shows_stored_reasons_in_standard_terms(run: Run) -> None:
     assert lines[0].endswith("; all responses tied: 1; empty response: 1")
 
 
-def test_a_margin_of_nan_is_no_margin_and_gets_a_warning(run: Run, tmp_path: Path) -> None:
+def test_a_margin_of_nan_is_no_margin(run: Run, tmp_path: Path) -> None:
     (tmp_path / "nan.jsonl").write_text('{"prompt": "q", "chosen": "a", "rejected": "b", "margin": NaN}')
     found = run(tmp_path / "nan.jsonl")  # type: ignore[arg-type]
     assert found.train.margins.tolist() == [0]
-    assert "NaN" in found.info[0]["warnings"][0]
 
 
 def test_truncated_sides_keep_the_scored_token(run: Run) -> None:

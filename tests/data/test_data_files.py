@@ -24,7 +24,7 @@ from rlhf_cli.data.read import json_files
 from rlhf_cli.data.read.sources import open_source, open_sources
 from rlhf_cli.data.rows import RowError
 from rlhf_cli.errors import ConfigError, DataError
-from rlhf_cli.options.schema import SftConfig, SourceConfig
+from rlhf_cli.options.schema import DataConfig, SftConfig, SourceConfig
 from rlhf_cli.options.schema.options import nested
 from tests.support.notices import record_notices
 from tests.support.tables import read_rows
@@ -59,10 +59,10 @@ def workbook(path, **sheets):
 @pytest.mark.parametrize(
     ("name", "content", "warning"),
     [
-        ("a.csv", 'Ratings March,\n,\ntext,label\n"Good, very",1\nBad,0\n', "Ratings March"),
-        ("a.csv", "Ratings, March\nby Ann\n\ntext;label\nGood, very;1\nBad;0\n", "line 4"),
-        ("a.csv", 'Input,Rating\ntext,label\n"Good, very",1\nBad,0\n', "Input"),
-        ("a.csv", "Sentiment;\ntext;label\nGood, very;1\nBad;0\n", "Sentiment"),
+        ("a.csv", 'Ratings March,\n,\ntext,label\n"Good, very",1\nBad,0\n', ""),
+        ("a.csv", "Ratings, March\nby Ann\n\ntext;label\nGood, very;1\nBad;0\n", ""),
+        ("a.csv", 'Input,Rating\ntext,label\n"Good, very",1\nBad,0\n', ""),
+        ("a.csv", "Sentiment;\ntext;label\nGood, very;1\nBad;0\n", ""),
         ("a.csv", '\n\ntext,label\n"Good, very",1\n,\nBad,0,,\n\x1a', ""),
         ("a.csv", 'text,label\n"Good, very",1\n\ufeffText,Label\nBad,0\n', ""),
         ("a.csv", 'text,label\n"Good, very",1\nlabel,text\n0,Bad\n', "a.csv:3: repeats the column names"),
@@ -137,10 +137,11 @@ def test_broken_quotes_in_a_csv_name_their_line(tmp_path):
     ("content", "extension"),
     [("Frage\tAntwort\nq\ta\n", ".tsv"), ("prompt,response\nq,a\n", ".csv"), ('{"text": "x"}\n', ".jsonl")],
 )
-def test_a_table_named_txt_gets_a_warning(tmp_path, content, extension):
-    rows, warnings = read(write(tmp_path / "a.txt", content))
-    assert rows == [{"text": content}]
-    assert f"rename it to {extension}" in warnings
+def test_a_table_named_txt_is_one_text_only_on_request(tmp_path, content, extension):
+    path = write(tmp_path / "a.txt", content)
+    with pytest.raises(DataError, match=f"rename it to {extension}.*data.format=text_only"):
+        read(path)
+    assert read(path, format="text_only") == ([{"text": content}], "")
     assert not read(write(tmp_path / "a.txt", "\tOne, two.\n\tThree, four.\n"))[1]
 
 
@@ -163,9 +164,12 @@ def test_streamed_json_equals_json_loads(tmp_path_factory, values, block_size, i
 
 def test_a_workbook_gives_the_rows_of_its_csv(tmp_path):
     rows = [["Ratings"], [], [None, "text", "label"], [None, "Good, very", 1.0], [], [None, "Bad", 0]]
-    found, warnings = read(workbook(tmp_path / "a.xlsx", Ratings=rows))
-    assert found == CLEAN
-    assert "line 3" in warnings
+    assert read(workbook(tmp_path / "a.xlsx", Ratings=rows)) == (CLEAN, "")
+
+
+def test_a_cell_at_excels_limit_is_a_bad_row(tmp_path):
+    (whole, cut), _ = read(workbook(tmp_path / "a.xlsx", data=[["text"], ["x" * 32_766], ["x" * 32_767]]))
+    assert (len(whole["text"]), cut.source) == (32_766, f"{tmp_path}/a.xlsx:3")
 
 
 def test_cells_read_as_they_were_typed(tmp_path):
@@ -190,11 +194,12 @@ def test_cells_read_as_they_were_typed(tmp_path):
 def test_a_formula_without_a_saved_value_is_not_an_empty_cell(tmp_path):
     cells = [["instruction", "Input", "output", "size"], ["a", '="x"&"y"', "b"], ["c", "", "d", "=LEN(A3)"], ["=A3"]]
     path = workbook(tmp_path / "a.xlsx", data=cells)
-    (lost, kept, only_formula), warnings = read(path)
+    (lost, for_rewards, only_formula), _ = read(path)
     assert (lost.source, lost.reason) == (f"{path}:2", "field 'Input' is a formula without a saved value")
     assert only_formula.source == f"{path}:4"
-    assert kept["output"] == "d"
-    assert "'size'" in warnings
+    assert "'size'" in for_rewards.reason
+    _, kept, _ = read_rows(open_sources(DataConfig(), str(path))[0], {})
+    assert kept.values["output"] == "d", "SFT does not use the column"
 
 
 @pytest.mark.parametrize("value", ["", "xy"])

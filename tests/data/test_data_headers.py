@@ -30,9 +30,7 @@ def as_rows(table):
 @pytest.mark.parametrize("titles", TITLES)
 def test_titles_may_fill_several_cells(tmp_path, suffix, names, titles):
     table = [names.split(), ["Tree?", "Oak", "1"], ["Fern?", "No", "2"]]
-    rows, warnings = read(tmp_path / f"a{suffix}", [*titles, *table])
-    assert rows == as_rows(table)
-    assert "title" in warnings
+    assert read(tmp_path / f"a{suffix}", [*titles, *table]) == (as_rows(table), "")
 
 
 @pytest.mark.parametrize("entry", [["Query", "all tickets"], ["Sample", "12"]])

@@ -158,7 +158,7 @@ def test_sft_does_not_train_on_a_response_without_its_prompt(prepare):
 
 @pytest.mark.parametrize("prepare", ["sft"], indirect=True)
 @pytest.mark.parametrize(
-    ("columns", "keys", "is_warned"),
+    ("columns", "keys", "is_rejected"),
     [
         ({"generation_prompt": "Write about trees."}, {}, True),
         ({"Question": "Tree?"}, {}, True),
@@ -167,10 +167,13 @@ def test_sft_does_not_train_on_a_response_without_its_prompt(prepare):
         ({"title": "On trees", "url": "a.html", "source": "A book about trees."}, {}, False),
     ],
 )
-def test_plain_text_is_trained_whatever_its_other_columns(prepare, columns, keys, is_warned):
+def test_plain_text_beside_a_prompt_needs_its_format(prepare, columns, keys, is_rejected):
     text = {"text": "Oaks grow slowly."}
+    if is_rejected:
+        with pytest.raises(DataError, match=r"response: text.*data\.format=text_only"):
+            prepare([text | columns] * 2, **keys)
+        keys = {"format": "text_only"}
     assert prepare([text | columns] * 2, **keys)[0]["tokens"] == prepare([text] * 2)[0]["tokens"]
-    assert sum(line.startswith("warning:") and "response: text" in line for line in prepare.lines) == is_warned
 
 
 @pytest.mark.parametrize(("rows", "count"), [([PROMPTED, BARE, BARE], 1), ([PROMPTED, CHATS], 0)])

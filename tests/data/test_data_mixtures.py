@@ -73,6 +73,14 @@ def test_a_prompt_in_two_files_is_on_one_side(prepare, stage):
     assert numbers(data.eval) == [3, 3, 18, 19, 19]
 
 
+@pytest.mark.parametrize("stage", ["sft", "rm", "dpo", "kto"])
+def test_a_file_whose_rows_are_all_dropped_is_rejected(prepare, stage):
+    files = pairs(range(4)), [{"prompt": "a", "chosen": " ", "rejected": "No"}]
+    with pytest.raises(DataError, match=r"b\.jsonl.*data\.on_bad_row=skip"):
+        prepare(stage, *files)
+    assert len(prepare(stage, *files, on_bad_row="skip").train) == 4
+
+
 @pytest.mark.parametrize("stage", STAGES)
 def test_the_former_split_warns_of_a_file_that_is_not_trained_on(prepare, stage):
     lines = []

@@ -212,8 +212,10 @@ def test_a_slice_without_a_name_selects_rows_of_any_source(tmp_path):
         assert sliced.digest != whole.digest
         assert not sliced.notes
     beyond = open_source(SourceConfig(split="[2:]"), str(tmp_path / "a.jsonl"))
+    with pytest.raises(DataError, match="has 2 rows"):
+        list(read_rows(beyond, {}))
+    beyond.data.on_bad_row = "skip"
     assert not list(read_rows(beyond, {}))
-    assert "has 2 rows" in str(beyond.stats.warnings)
 
 
 def test_what_datasets_has_saved(tmp_path: Path) -> None:

@@ -100,9 +100,27 @@ def test_splits_and_configurations_of_a_dataset_card(tmp_path):
     assert files_read(repository(tmp_path, "own")) == ["own"]
 
 
-def test_a_split_that_cannot_apply_is_reported(tmp_path):
-    repository(tmp_path, "a", "b")
-    assert "'test'" in open_source(SourceConfig(split="test"), str(tmp_path)).notes[0]
+def test_a_file_that_is_named_as_held_out_is_never_trained_on(tmp_path):
+    def names(data):
+        return [file.stem for file in open_sources(data, data.path)[0].files]
+
+    mixed = str(repository(tmp_path / "mixed", "demos", "test", "more"))
+    assert names(DataConfig(path=mixed)) == ["demos", "more"]
+    assert names(SourceConfig(path=mixed)) == ["demos", "more", "test"], "scoring trains on nothing"
+    only = str(repository(tmp_path / "only", "test"))
+    with pytest.raises(SourceError, match=r"data\.split=test"):
+        names(DataConfig(path=only))
+    assert names(DataConfig(path=only, split="test")) == ["test"]
+
+
+def test_a_split_that_cannot_apply_is_rejected(tmp_path):
+    plain = str(repository(tmp_path, "a", "b"))
+    with pytest.raises(SourceError, match=r"^data\.split: .*'test'"):
+        open_sources(SourceConfig(split="test"), plain)
+    with pytest.raises(SourceError, match=r"^data\.eval_split: .*'test'"):
+        open_eval_sources(DataConfig(eval_path=plain, eval_split="test"))
+    with_splits = str(repository(tmp_path / "hub", "train", "test"))
+    assert len(open_sources(SourceConfig(split="test"), [with_splits, plain])[1].files) == 2
     with pytest.raises(SourceError) as caught:
         open_eval_sources(DataConfig(path=str(tmp_path), eval_split="test"))
     assert caught.value.problem.key == "data.eval_split"

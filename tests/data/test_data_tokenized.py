@@ -144,7 +144,6 @@ def test_a_label_of_zero_needs_a_decision(prepare):
 @pytest.mark.parametrize(
     ("rows", "line"),
     [
-        ([{"text": TEXT}, {"text": TEXT, "input_ids": IDS, "labels": IDS}], 2),
         ([{"input_ids": IDS, "labels": IDS}, {"input_ids": IDS}], 2),
         ([{"input_ids": IDS}, {"input_ids": IDS, "labels": IDS}], 1),
     ],
@@ -152,6 +151,22 @@ def test_a_label_of_zero_needs_a_decision(prepare):
 def test_a_mask_in_only_some_rows_is_reported(prepare, rows, line):
     (warning,) = prepare(rows * 2).info[0]["warnings"]
     assert f"a.jsonl:{line}: " in warning
+
+
+def test_a_mask_that_would_be_ignored_is_a_bad_row(prepare):
+    with pytest.raises(DataError, match=r"a\.jsonl:2: input_ids"):
+        prepare([{"text": TEXT}, {"text": TEXT, "input_ids": IDS, "labels": IDS}])
+
+
+@pytest.mark.parametrize("has_labels", [False, True])
+def test_padding_is_not_trained_on(prepare, has_labels):
+    ids = TOKENIZER.encode(TEXT)
+    padding = [TOKENIZER.pad_token_id] * 3
+    assert TOKENIZER.pad_token_id not in (TOKENIZER.eos_token_id, TOKENIZER.bos_token_id)
+    rows = [{"input_ids": own} | ({"labels": own} if has_labels else {}) for own in (ids + padding, padding + ids)]
+    train = prepare(rows).train
+    assert train.input_ids.tolist() == ids * 2
+    assert train.trained.tolist() == [False, *[True] * (len(ids) - 1)] * 2
 
 
 def test_the_ids_of_another_tokenizer_are_trained_only_on_request(prepare):
@@ -163,12 +178,11 @@ def test_the_ids_of_another_tokenizer_are_trained_only_on_request(prepare):
     assert prepare([row], format="tokenized").train.input_ids.tolist() == ids
 
 
-def test_trained_prompts_and_padding_are_reported(prepare):
+def test_trained_prompts_are_reported(prepare):
     ids = TOKENIZER.encode(TEXT)
     row = {"prompt": TEXT[:16], "input_ids": ids + [TOKENIZER.pad_token_id] * 3}
-    prompts, padding = prepare([row]).info[0]["warnings"]
+    (prompts,) = prepare([row]).info[0]["warnings"]
     assert "labels" in prompts
-    assert "attention_mask" in padding
     assert "warnings" not in prepare([row | {"labels": ids + [-100] * 3}]).info[0]
     with pytest.raises(DataError, match="loss_on=completion"):
         prepare([row], loss_on="completion")

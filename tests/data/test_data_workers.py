@@ -92,15 +92,15 @@ def test_workers_record_what_a_serial_pass_does(tmp_path, monkeypatch):
     monkeypatch.setattr(parallel, "CHUNK_SIZE", 2 * parallel.EXAMPLE_SIZE)
     monkeypatch.setattr(workers, "available_cores", lambda: 3)
     lines = [json.dumps({"text": f"text {number % 20}", f"column {number // 9}": 0}) for number in range(30)]
-    lines += ["{", '{"text": ""}', '{"text": "Blue.", "question": "Which color?"}']
+    lines += ["{", '{"text": ""}', '{"text": "Blue.", "id": 1}']
     (tmp_path / "a.jsonl").write_text("\n".join(lines))
-    (tmp_path / "b.csv").write_text("A title\nprompt,response\nWhy?,Because.\n")
+    (tmp_path / "b.csv").write_text("prompt,response\nWhy?,Because.\nresponse,prompt\n")
     data = DataConfig(path=str(tmp_path), on_bad_row="skip", deduplicate=True, images="ignore")
 
     def read(encode):
         (source,) = open_sources(data, data.path)
         found = [example.texts for example in text.text_examples(data, [source], None, encode)]
-        assert (len(found), len(source.stats.warnings)) == (22, 2)
+        assert (len(found), len(source.stats.warnings)) == (22, 1)
         return found, json.dumps(source.as_info())
 
     assert read(lambda texts: []) == read(None)

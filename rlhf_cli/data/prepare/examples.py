@@ -202,7 +202,6 @@ class RowParser:
                 parsed = _with_cell_types(source, raw.file_number, parsed)
         except RowError as error:
             return error
-        _warn_of_nan_margin(source, row, parsed)
         return parsed
 
     def _images(self, source: Source, raw: RawRow) -> FileImages | None:
@@ -229,12 +228,6 @@ def _record_unread_columns(stats: SourceStats, names: list[str], read: list[str]
     new = [name for name in names if name not in stats.listed_columns and name not in read]
     stats.other_columns += new
     stats.listed_columns.update(new)
-
-
-def _warn_of_nan_margin(source: Source, row: rows.Row, parsed: rows.ParsedRow) -> None:
-    margin = row.values.get("margin")
-    if isinstance(parsed, rows.PairRow) and isinstance(margin, float) and math.isnan(margin):
-        source.warn(f"{source.path}: a margin of NaN is read as no margin; write null if that is intended")
 
 
 def file_format(data: SourceConfig, source: Source, first: rows.Row, tokenizer: Any | None) -> str:

@@ -166,7 +166,7 @@ def prepare_prompts(
     entries = table.index["source"]
     taken = entries[eval_prompts.row_numbers] if eval_prompts and not eval_sources else None
     trained = entries[np.unique(prompts.row_numbers)]
-    report_mixture(data, trained, taken, entries[prompts.row_numbers], report)
+    report_mixture(data, infos, trained, taken, entries[prompts.row_numbers], report)
     paths = [infos[source]["path"] for source in entries[eval_prompts.row_numbers]]
     held_out = eval_prompts or None
     if data.num_held_out and held_out is None:

@@ -61,11 +61,13 @@ def data_changed(run_dir: Path, changed: list[str]) -> CheckpointError:
 
 
 def edited_files(old: Record, new: Record) -> list[str]:
-    """The sources whose content differs. An unknown parser may have read other files of a directory."""
+    """The sources whose content differs. Another parser may have read other files of a directory."""
     edited = []
     for then, now in zip(old.sources, new.sources, strict=False):
         is_same = then.get("digest") == now["digest"]
-        if not is_same and (old.parser or Path(now["path"]).expanduser().is_file()):
+        path = Path(now["path"]).expanduser()
+        has_same_files = path.is_file() or old.parser == new.parser or (old.parser and not path.is_dir())
+        if not is_same and has_same_files:
             edited.append(now["path"])
         elif is_same and then.get("images_digest") != now.get("images_digest"):
             edited.append(f"the images of {now['path']}")

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.data.read.sources import paths_of
+from rlhf_cli.data.read.sources import paths_of, reject_unless_skipped
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, SourceConfig, TrainingSourceConfig, flatten, to_dict
@@ -63,16 +63,20 @@ def warn_of_skipped_rows(info: Info) -> None:
 
 def report_mixture(
     data: TrainingSourceConfig | PromptDataConfig,
+    infos: Sequence[Info],
     trained: np.ndarray,
     held_out: np.ndarray | None,
     per_epoch: np.ndarray,
     report: Report,
 ) -> None:
-    """Print what each of several entries of `data.path` contributes, and warn of one that contributes nothing.
+    """Print what each of several entries of `data.path` contributes.
 
     Args:
         trained, held_out, per_epoch: The entry of each training row, of each held-out row (None if none are taken from
             `data.path`), and of each sample of an epoch.
+
+    Raises:
+        DataError: All rows of an entry were dropped.
     """
     paths = paths_of(data.path)
     sides = set(np.unique(trained)), set(() if held_out is None else np.unique(held_out))
@@ -85,7 +89,10 @@ def report_mixture(
         if held_out is not None or data.weights is not None:
             epoch = f"{samples.sum():,} samples per epoch, {samples.mean():.0%} of all"
             report(f"data: {path}: {num_trained:,} rows to train on ({epoch}), {num_held_out:,} held out")
-        if not num_trained:
+        dropped = Counter(infos[number]["dropped"])
+        if dropped and not infos[number]["kept"] and not dropped["duplicate"]:
+            reject_unless_skipped(f"data.path: all rows of {path} were dropped ({_reasons(dropped)})", data)
+        elif not num_trained:
             fate = "all its usable rows are held out" if num_held_out else "none of its rows is used"
             advice = "data.hold_out_per_path and data.weights" if num_held_out else "data.limit and its dropped rows"
             notify("unused_path", f"data.path: {path} contributes nothing: {fate}. Check {advice}")
@@ -116,12 +123,15 @@ def _report_overlong(info: Info, report: Report, key: str, limit: int) -> None:
         report(f"data: {line}")
 
 
+def _reasons(dropped: Counter[str]) -> str:
+    return ", ".join(f"{SHOWN_REASONS.get(reason, reason)}: {count}" for reason, count in dropped.most_common())
+
+
 def nothing_left(problem: str, infos: Sequence[Info], data: SourceConfig) -> DataError:
     """Return an error that says where the rows of these sources went, and which options may be the cause."""
     total = sum(info["rows"] for info in infos)
     dropped: Counter[str] = sum((Counter(info["dropped"]) for info in infos), Counter())
-    counts = (f"{SHOWN_REASONS.get(reason, reason)}: {n}" for reason, n in dropped.most_common())
-    reasons = ", ".join(counts) or "none was dropped"
+    reasons = _reasons(dropped) or "none was dropped"
     given = flatten({name: value for name, value in to_dict(data).items() if name in LIMITING})
     options = [f"data.{name}={value}" for name, value in given if value not in (None, 0, "error", "auto")]
     return DataError(f"data.path: {problem}; of {total} rows {reasons}. Check {', '.join(options)}")

@@ -28,7 +28,7 @@ from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.parallel import Encode, Tokenization, exceeds
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
-from rlhf_cli.data.prepare.tokenized import TokenCheck, warn_of_unread_mask
+from rlhf_cli.data.prepare.tokenized import TokenCheck, reject_unread_mask
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render import tokenize
 from rlhf_cli.data.render.images import truncated
@@ -154,10 +154,10 @@ def text_examples(
     def to_example(source: Source, row: rows.ParsedRow) -> Example | str:
         if data.format == "auto" and data.row_format is None:
             refuse_misreadings(row)
-            warn_of_unread_mask(source, row)
-            # Not an error: a corpus may keep the prompts that its documents were generated from.
-            if type(row) is rows.TextRow and (problem := unread_prompt(row)):
-                source.warn(f"{source.path}: {problem}")
+            reject_unread_mask(row)
+            # No option sets the format of the text in eval.tax_path, which is never trained on.
+            if data.LENGTH_KEY and type(row) is rows.TextRow and (problem := unread_prompt(row)):
+                raise DataError(f"{row.source}: {problem}")
         if data.format != "text2text" and (reason := skip_reason(row)):
             return reason
         if isinstance(row, rows.TokenizedRow):
@@ -283,7 +283,7 @@ def load_tokens(
             held_out = _entries_of_rows(columns, np.arange(start, len(columns["sources"])))
     report_stats(infos, report, data.LENGTH_KEY, sequence_limit(data))
     if data.LENGTH_KEY:  # otherwise the options that the warnings name do not apply
-        report_mixture(data, trained, held_out, np.repeat(entries, train.repeats), report)
+        report_mixture(data, infos, trained, held_out, np.repeat(entries, train.repeats), report)
     _report_unused_columns(infos, report)
     return Loaded(train, evaluation, info | {"sources": infos}, entry)
 

@@ -48,12 +48,11 @@ def trains_on_ids(source: Source, first: Row, tokenizer: Any | None) -> bool:
     return True
 
 
-def warn_of_unread_mask(source: Source, row: ParsedRow) -> None:
-    """Report a row that is read as text although it has ids with a loss mask."""
-    if row.columns.get(INPUT_IDS) is None or not has_loss_mask(row.columns):
-        return
-    reason = "the file's first row has none. Put the tokenized rows into a file of their own"
-    source.warn(f"{row.source}: the text is read without the loss mask of input_ids, because {reason}", "unread mask")
+def reject_unread_mask(row: ParsedRow) -> None:
+    """Raise RowError for a row that would be read as text although it has ids with a loss mask."""
+    if row.columns.get(INPUT_IDS) is not None and has_loss_mask(row.columns):
+        advice = "put the tokenized rows into a file of their own, or set data.format to train on the text of all"
+        raise RowError(row.source, "input_ids with a loss mask, which the file's first row lacks", advice)
 
 
 def _check_against_text(source: Source, row: Row, text_formats: list[str], tokenizer: Any) -> None:
@@ -125,10 +124,7 @@ class TokenCheck:
         sequences = []
         for ids, mask in row.sequences:
             self._check_ids(ids, row.source)
-            trained = mask | (loss_on == "all")
-            if self._trains_padding(ids, trained):
-                source.warn(f"{row.source}: the loss covers padding; add an attention_mask to the rows", "padding")
-            sequences.append(Tokens(ids.astype(np.int32), trained))
+            sequences.append(self._without_padding(ids.astype(np.int32), mask | (loss_on == "all"), row.source))
         if self._data.filters != NO_FILTERS:
             texts = (self._tokenizer.decode(ids.tolist(), skip_special_tokens=True) for ids, _ in sequences)
             row = replace(row, text="\n".join(texts))
@@ -148,7 +144,17 @@ class TokenCheck:
         if self._processor is not None and np.isin(ids, list(self._processor.reserved_ids())).any():
             raise RowError(place, "field 'input_ids' has image tokens", "give the messages and image files instead")
 
-    def _trains_padding(self, ids: np.ndarray, trained: np.ndarray) -> bool:
-        """Return whether either end has three trained pad tokens. Up to two may be the marks that end a text."""
-        is_trained_pad = trained & (ids == self._tokenizer.pad_token_id)
-        return 3 in (is_trained_pad[:3].sum(), is_trained_pad[-3:].sum())
+    def _without_padding(self, ids: np.ndarray, trained: np.ndarray, place: str) -> Tokens:
+        """Cut the pad tokens off an end that has three in the loss. Up to two may be the marks that end a text."""
+        pad_id = self._tokenizer.pad_token_id
+        is_trained_pad = trained & (ids == pad_id)
+        pads_left = is_trained_pad[1:3].sum() == 2 and ids[0] == pad_id
+        pads_right = is_trained_pad[-3:].sum() == 3
+        if not (pads_left or pads_right):
+            return Tokens(ids, trained)
+        text = np.flatnonzero(ids != pad_id)
+        if not len(text):
+            raise RowError(place, "field 'input_ids' has only padding")
+        start = text[0] - (pad_id == self._tokenizer.bos_token_id) if pads_left else 0
+        end = text[-1] + 1 + (pad_id == self._tokenizer.eos_token_id) if pads_right else len(ids)
+        return Tokens(ids[start:end], np.append(False, trained[start + 1 : end]))

@@ -99,16 +99,16 @@ def _splits_by_name(files: list[Path], warn: Warn) -> Splits:
     splits: Splits = {}
     for file in files:
         splits.setdefault(_split_name(file), []).append(file)
-    held_out = [name for name in splits if re.match(rf"({HELD_OUT})(_|$)", name)]
     has_training = any(name.startswith("train") for name in splits)
-    if has_training and (held_out or all(SHARD.match(file.name) for file in files)):
+    if has_training and (held_out_splits(splits) or all(SHARD.match(file.name) for file in files)):
         if others := splits.pop("", None):
             warn(f"{others[0].parent}: skipped {short_list(file.name for file in others)} (not named after a split)")
         return splits
-    if held_out and "" in splits:
-        names = short_list(file.name for name in held_out for file in splits[name])
-        warn(f"{files[0].parent}: all files are read, including {names}; move held-out data to another folder")
     return {"": files} if has_training else splits | {"": files}
+
+
+def held_out_splits(splits: Splits) -> list[str]:
+    return [name for name in splits if re.match(rf"({HELD_OUT})(_|$)", name)]
 
 
 def _split_name(file: Path) -> str:

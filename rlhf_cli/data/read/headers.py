@@ -14,6 +14,7 @@ An earlier row with `prompt` or `problem` is never skipped if it is as wide.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Sequence
 
@@ -25,6 +26,8 @@ INVISIBLE = " \t\r\n\xa0\u200b\ufeff\x1a"
 LAYOUT_NAMES = frozenset({"problem", "input_text", "output_text", "input_ids"})
 PROMPT_NAMES = frozenset({"prompt", "problem"})
 COMMENT = re.compile(r"#.|//")  # "#" alone names a column of row numbers
+
+log = logging.getLogger(__name__)
 
 
 def find_header(first_rows: Sequence[Sequence[str]], options: ReadOptions) -> int:
@@ -96,10 +99,7 @@ def _filled_cells(row: Sequence[str]) -> list[str]:
     return [text.lower() for cell in row if (text := cell.strip(INVISIBLE))]
 
 
-def warn_of_title(first_rows: Sequence[Sequence[str]], header: int, name: str, options: ReadOptions) -> None:
+def log_title(first_rows: Sequence[Sequence[str]], header: int, name: str) -> None:
     title = next((cell.strip() for cells in first_rows[:header] for cell in cells if cell.strip(INVISIBLE)), None)
     if title is not None:
-        options.warn(
-            f"{name}: the header is on line {header + 1}; the title above it is skipped ({title[:40]!r}). If that is"
-            " the header, name its columns in data.columns"
-        )
+        log.info("%s: the header is on line %d; the title above it is skipped (%r)", name, header + 1, title[:40])

@@ -30,7 +30,7 @@ from rlhf_cli.data.read.workbooks import read_workbook
 from rlhf_cli.data.rows import MAX_NESTING, TOOLS, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
-from rlhf_cli.options.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
+from rlhf_cli.options.schema.data import WEIGHT, LearningSourceConfig, TokenSourceConfig, TrainingSourceConfig
 from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.judgements import has_judgements
 from rlhf_cli.store.layout import is_run
@@ -52,10 +52,14 @@ LFS_POINTER = b"version https://git-lfs"
 
 
 class SourceError(DataError):
-    """A path that cannot be opened. `problem` holds the option that names it and the reason."""
+    """A path that cannot be opened. `problem` holds the option that names it and the reason.
 
-    def __init__(self, key: str, reason: str):
+    `remedy` has the options with which the path is read whole, if there are any.
+    """
+
+    def __init__(self, key: str, reason: str, remedy: Mapping[str, Any] | None = None):
         self.problem = Problem(key, reason)
+        self.remedy = dict(remedy or {})
         super().__init__(str(self.problem))
 
 
@@ -76,7 +80,7 @@ class SourceStats:
         overlong: Number of rows that were kept with "truncate" or "split".
         longest: Tokens of the longest row, if it exceeds the length limit.
         cell_types: How the extra columns of tables are passed on; see parse/cells.py.
-        warnings: Remarks of the reader, such as a skipped title row, by subject.
+        warnings: Remarks of the reader, such as a repeated header, by subject.
         template_notes: Number of rows for each remark about the chat template.
         conversations: The kinds of conversations among the kept rows; see `conversation_kind`.
         system_digests: Of their first two different system messages, with "" for a conversation that has none.
@@ -120,7 +124,7 @@ class Source:
         files: Local files. Empty for a dataset on the Hub or one that `save_to_disk` wrote.
         sheet: The sheet of a workbook, if the entry names one.
         splits: The files of each split of a folder, if `split` is an expression such as "train[:100]".
-        notes: Remarks on which files were chosen, and on how complete they are.
+        notes: Remarks on which files were chosen.
         entries_with: For a mapped column that one of its files lacks, an entry that has it, with all its columns.
         column_types: The result of `cells.column_types` for each table that was read, by the number of its file.
         stats: Statistics of the last pass over the rows.
@@ -144,6 +148,11 @@ class Source:
     stats: SourceStats = field(default_factory=SourceStats)
     on_media: Callable[[Source, Images, str], None] | None = None
     on_warning: Callable[[str, str], None] | None = None
+
+    @property
+    def is_trained_on(self) -> bool:
+        is_tax_text = getattr(self.data, "LENGTH_KEY", None) == ""
+        return self.key == "data.path" and isinstance(self.data, LearningSourceConfig) and not is_tax_text
 
     @cached_property
     def hub(self) -> Any:
@@ -215,6 +224,13 @@ def raise_unless_skipped(error: RowError, on_bad_row: str) -> None:
         raise DataError(f"{error}; correct the row, or skip such rows with data.on_bad_row=skip") from error
 
 
+def reject_unless_skipped(problem: str, data: SourceConfig) -> None:
+    """Raise DataError for a part of the data that gives no row, or warn of it if bad rows are skipped."""
+    if data.on_bad_row == "error":
+        raise DataError(f"{problem}; correct that, or continue without it with data.on_bad_row=skip")
+    notify("unused_path", problem)
+
+
 def _digest(files: Iterable[Path], selection: str) -> str:
     digest = blake2b(digest_size=16)
     for file in files:
@@ -234,6 +250,8 @@ def _digest(files: Iterable[Path], selection: str) -> str:
 def _blaming(key: str) -> Iterator[None]:
     try:
         yield
+    except SourceError:
+        raise
     except (DataError, OSError) as error:
         raise SourceError(key, str(error)) from error
 
@@ -256,6 +274,8 @@ def open_sources(data: SourceConfig, path: str | list[str] | None) -> list[Sourc
     sources = [open_source(data, entry, number) for number, entry in enumerate(paths_of(path))]
     if data.revision and sources and not any(source.hub_id for source in sources) and path == data.path:
         raise SourceError("data.revision", "applies to datasets on the Hub, but data.path names none")
+    if data.split != "train":
+        _require_split(sources, "split", "train")
     _warn_of_chosen_files(sources)
     _share_column_search(sources)
     return sources
@@ -268,9 +288,22 @@ def open_eval_sources(data: LearningSourceConfig) -> list[Source]:
     for source in () if data.eval_path else sources:
         if not source.has_splits:
             raise SourceError(key, f"{source.path} has no splits; name the evaluation data with data.eval_path")
+    if data.eval_split not in (None, "train"):
+        _require_split(sources, "eval_split", None)
     _warn_of_chosen_files(sources)
     _share_column_search(sources)
     return sources
+
+
+def _require_split(sources: Sequence[Source], option: str, default: str | None) -> None:
+    """Raise SourceError unless the split that `option` names selects something. Files beside a dataset are whole."""
+    plain = [source for source in sources if not source.has_splits]
+    if plain and len(plain) == len(sources):
+        problem = f"{plain[0].path} has no split {plain[0].split!r}, since it has no splits"
+        advice = "Remove this option to read all of it, or select rows with a slice such as [:100]"
+        raise SourceError(f"data.{option}", f"{problem}. {advice}", {option: default})
+    for source in plain:
+        source.notes.append(f"{source.path} has no splits, so all of it is read, not only {source.split!r}")
 
 
 def _share_column_search(sources: Sequence[Source]) -> None:
@@ -282,6 +315,8 @@ def _share_column_search(sources: Sequence[Source]) -> None:
 def _warn_of_chosen_files(sources: Iterable[Source]) -> None:
     for source in sources:
         for text in source.notes:
+            notify("unused_path", text)
+        for text in chain.from_iterable(map(annotation_notes, source.files)):
             notify("suspect_data", text)
 
 
@@ -308,11 +343,7 @@ def open_source(
     with _blaming(key):
         _locate(source)
         for file in source.files:
-            source.notes += annotation_notes(file)
             _check_file(file)
-    is_chosen = source.split != "train" and (key == "data.path" or split is not None)
-    if is_chosen and not source.has_splits:
-        source.notes.append(f"{path} has no splits, so all of it is read, not only {source.split!r}")
     return source
 
 
@@ -380,6 +411,8 @@ def _locate_in_folder(source: Source, folder: Path, config: str | None) -> None:
     splits = folders.folder_splits(folder, config, source.notes.append)
     names = hub.split_names(source.split) if source.split else list(splits)
     source.files = tuple(file for name in names for file in folders.choose_split(splits, name, source.path))
+    if names == ["train"] and source.is_trained_on and "train" not in splits:
+        source.files = _without_held_out(source, splits)
     if not source.files:
         where = source.path if "" in splits else f"{source.path} for the split {source.split!r}"
         raise DataError("; ".join([f"there is no data file at {where}", folders.READABLE, *source.notes]))
@@ -390,6 +423,21 @@ def _locate_in_folder(source: Source, folder: Path, config: str | None) -> None:
         source.splits = {name: folders.choose_split(splits, name, source.path) for name in names}
     if "" not in splits and len(splits) > 1 and source.key == "data.eval_path" and source.split == source.data.split:
         source.notes.append(f"{source.path}: evaluating on the split {source.split!r}; data.eval_split selects another")
+
+
+def _without_held_out(source: Source, splits: folders.Splits) -> tuple[Path, ...]:
+    """Return the files to train on of a folder without a training split. Raises SourceError if there is none."""
+    names = folders.held_out_splits(splits)
+    held_out = [file for name in names for file in splits[name] if file in source.files]
+    if not held_out:
+        return source.files
+    listed = folders.short_list(file.name for file in held_out)
+    if len(held_out) == len(source.files):
+        split = "+".join(names)
+        problem = f"{source.path} has only held-out data ({listed}); to train on it, set data.split={split}"
+        raise SourceError(source.key, problem, {"split": split})
+    source.notes.append(f"{source.path}: skipped {listed} (named as held-out data); list a file to train on it")
+    return tuple(file for file in source.files if file not in held_out)
 
 
 def _check_file(file: Path) -> None:
@@ -443,7 +491,8 @@ def read_files(source: Source, columns: Mapping[str, str], start: int = 0) -> It
         lengths = {name: sum(1 for file in files for _ in rows_of(file)) for name, files in source.splits.items()}
         for name, numbers in islice(hub.split_ranges(source.split, lengths), start, None):
             if not numbers:
-                source.warn(f"{source.path} has {lengths[name]} rows, so the split {source.split!r} selects none")
+                problem = f"{source.path} has {lengths[name]} rows, so the split {source.split!r} selects none"
+                reject_unless_skipped(problem, source.data)
             yield islice(chain.from_iterable(map(rows_of, source.splits[name])), numbers.start, numbers.stop)
     else:
         for number in range(start, len(source.files)):
@@ -507,6 +556,8 @@ def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
         tool_names=TOOL_NAMES | {columns.get(TOOLS, TOOLS).rpartition(".")[2].strip().lower()},
         sheet=source.sheet,
         warn=source.warn,
+        detects_format=source.data.format == "auto",
+        uses_all_columns=not isinstance(source.data, TokenSourceConfig),
     )
 
 

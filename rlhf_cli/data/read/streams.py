@@ -44,6 +44,8 @@ class ReadOptions:
         tool_names: Lowercase names of the columns and fields that hold tools.
         sheet: The sheet of a workbook, or None for its only one.
         warn: Receives remarks about the file that the user should see; see `Source.warn`.
+        detects_format: `data.format` is auto.
+        uses_all_columns: Columns that no format reads go to rewards or into results.
     """
 
     max_row_size: int
@@ -52,6 +54,8 @@ class ReadOptions:
     tool_names: frozenset[str]
     sheet: str | None
     warn: Callable[..., None]
+    detects_format: bool
+    uses_all_columns: bool
 
     def too_large(self, where: str) -> RowError:
         limit = f"data.max_row_mb={self.max_row_size / MEGABYTE:g}"
@@ -140,8 +144,9 @@ def read_document(file: Path, options: ReadOptions) -> Rows:
     content = "".join(blocks)
     if not content.strip():
         raise DataError(f"{file}: is empty")
-    if extension := _disguised_type(blocks[0].splitlines()[:5], options):
-        options.warn(f"{file} looks like {extension} data but is read as one plain text; rename it to {extension}")
+    if options.detects_format and (extension := _disguised_type(blocks[0].splitlines()[:5], options)):
+        advice = f"rename it to {extension}, or read it as one plain text with data.format=text_only"
+        raise DataError(f"{file} looks like {extension} data; {advice}")
     line_end = "\r\n" if "\n" in content else "\r"
     yield Row({"text": content.replace(line_end, "\n")}, str(file), DOCUMENT)
 

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, INVISIBLE, find_header, warn_of_title
+from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, INVISIBLE, find_header, log_title
 from rlhf_cli.data.read.padding import padding_remover
 from rlhf_cli.data.read.streams import (
     FENCE,
@@ -179,7 +179,7 @@ def _detect_dialect(file: Path, options: ReadOptions) -> Dialect:
         first_rows[index] = ["..."]  # neither empty nor a header
     start = find_header(first_rows, options)
     check_encoding(lines[start], file, start + 1)
-    warn_of_title(first_rows, start, str(file), options)
+    log_title(first_rows, start, str(file))
     later_names = [name for name in first_rows[start][1:] if name.strip()]
     skip_spaces = bool(later_names) and all(name.startswith(" ") for name in later_names)
     line_end = lines[start][len(lines[start].rstrip("\r\n")) :]

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from xml.parsers.expat import ExpatError
 
-from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, find_header, warn_of_title
+from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, find_header, log_title
 from rlhf_cli.data.read.streams import ReadOptions, Rows
 from rlhf_cli.data.read.tables import Record, table_rows
 from rlhf_cli.data.rows import EXCEL_CELL_CHARS, Row, RowError
@@ -37,7 +37,7 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
         width = max([1, *map(len, first_rows)])
         first_rows = [_padded(cells, width) for cells in first_rows]
         start = find_header(first_rows, options)
-        warn_of_title(first_rows, start, name, options)
+        log_title(first_rows, start, name)
 
         def records() -> Iterator[Record | RowError]:
             for number, cells in enumerate(chain(first_rows[start:], rows), start=start + 1):
@@ -53,11 +53,15 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
             if isinstance(row, Row) and row.line in marks.hidden:
                 problem = "hidden and filtered rows, such as this one, are read too; delete them to skip them"
                 options.warn(f"{row.source}: {problem}", f"hidden in {name}")
-            for column, cell in row.values.items() if isinstance(row, Row) else ():
-                if len(cell) == EXCEL_CELL_CHARS:
-                    problem = f"{column!r} was probably cut at Excel's limit of {EXCEL_CELL_CHARS:,} characters"
-                    options.warn(f"{row.source}: {problem}; save the data as .jsonl or .parquet from its source")
-            yield row
+            yield row if isinstance(row, RowError) else _unless_cut(row)
+
+
+def _unless_cut(row: Row) -> Row | RowError:
+    for column, cell in row.values.items():
+        if len(cell) == EXCEL_CELL_CHARS:
+            problem = f"field {column!r} was cut at Excel's limit of {EXCEL_CELL_CHARS:,} characters"
+            return RowError(row.source, problem, "save the data as .jsonl or .parquet from its source")
+    return row
 
 
 def _marks(sheet: Any, file: Path) -> SheetMarks:
@@ -71,15 +75,12 @@ def _marks(sheet: Any, file: Path) -> SheetMarks:
 
 
 def _unsaved_formula(columns: list[int], header: list[str], where: str, options: ReadOptions) -> RowError | None:
-    """Return an error if a formula without a saved value is in a column that we read. Of others, only warn."""
+    """Return an error if a formula without a saved value is in a column that is used."""
     advice = "a program wrote the file without calculating it; open it in a spreadsheet and save it again"
     for column in (header[index].strip() for index in columns if index < len(header)):
-        if {column.lower(), "_".join(column.lower().split())} & options.column_names:
+        is_read = {column.lower(), "_".join(column.lower().split())} & options.column_names
+        if is_read or (column and options.uses_all_columns):
             return RowError(where, f"field {column!r} is a formula without a saved value", advice)
-        if column:
-            options.warn(
-                f"the workbook's column {column!r} has formulas without a saved value, which are read as empty"
-            )
     return None
 
 

@@ -10,6 +10,7 @@ from typing import Any
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
+from rlhf_cli.data.read.sources import SourceError
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import DataError
 from rlhf_cli.runs.input_files import MODEL_KINDS, current_stamps, differs, recorded_inputs
@@ -63,6 +64,8 @@ def _parse_leniently(data: Any, prepare: Prepare[PreparedT], old: Record) -> tup
             prepared = prepare(replace(data, **options))
         except DataError as error:
             errors.append(error)
+            if isinstance(error, SourceError) and error.remedy.keys() - options.keys():
+                attempts.append(options | error.remedy)
             continue
         if errors:
             listed = " ".join(f"data.{name}={value}" for name, value in options.items())
