@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rlhf_cli.common import notices
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.data.prepare import parallel
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
@@ -21,7 +20,6 @@ from rlhf_cli.data.render.tokenize import make_encoder
 from rlhf_cli.data.rows import Message, TextRow
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import ComparisonDataConfig, PromptDataConfig
-from rlhf_cli.training.run.data.leakage import record_prompts
 from tests.support.conversations import without_marks
 from tests.support.data_tokenizers import byte_bpe, data_keys, sentencepiece_like
 from tests.support.notices import record_notices
@@ -101,16 +99,6 @@ def test_evaluation_prompts_are_the_last_ones_or_others(run: Run) -> None:
     assert (texts(found.train), texts(found.eval)) == (["a", "b", "c"], ["d"])
     found = run(rows, eval_rows=["e", "e"], max_prompt_length=20)
     assert (texts(found.eval), [info["kept"] for info in found.info]) == (["e", "e"], [4, 2])
-
-
-@pytest.mark.parametrize(
-    ("eval_rows", "counts"),
-    [([{"prompt": "a"}, {"prompt": "b"}, {"prompt": "c"}], ["2 of 3"]), (["a"], [])],  # a text is no dialogue
-)
-def test_evaluation_prompts_that_are_trained_on_are_counted(run, tmp_path, eval_rows, counts):
-    found = run([{"prompt": "a"}, {"prompt": "b"}, {"prompt": "a", "gold": 1}], eval_rows=eval_rows)
-    record_prompts(tmp_path, found.train, found.eval)
-    assert [notice.message[:6] for notice in notices.handler.notices if notice.name == "eval_leakage"] == counts
 
 
 def test_cached_prompts_equal_fresh_ones(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

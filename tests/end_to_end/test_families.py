@@ -193,6 +193,7 @@ def test_gpu(name: str, tmp_path: Path, run_on_ranks: Any) -> None:
     }
     for stage, words in stages.items():
         run_dir = tmp_path / stage
+        words += [runs.held_out] * (stage != "grpo")
         freeze(run_dir, compose_stage(stage, runs.words(stage, *words)).values | {"run_dir": str(run_dir)})
         (run_dir / "logs").mkdir()
         rank = fork_context().Process(target=run_on_simulated_gpu, args=(run_dir,))

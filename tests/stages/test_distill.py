@@ -7,6 +7,7 @@ import json
 from types import SimpleNamespace
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
@@ -309,9 +310,11 @@ def test_template_arguments_are_no_difference_between_templates(dry_run, tmp_pat
     assert "the teacher reads prompts" not in output
 
 
-def test_held_out_rows_that_were_trained_on_are_counted(run, root, tmp_path):
-    run("distill.responses=data", f"data.eval_path={root / 'data.jsonl'}", "distill.num_iterations=1")
-    assert read_manifest(tmp_path / "run")["eval_rows_seen"] == [{"run_dir": str(tmp_path / "run"), "rows": 8}]
+def test_held_out_rows_are_not_trained_on(run, root, tmp_path):
+    held_out = tmp_path / "held_out.jsonl"
+    held_out.write_text((root / "data.jsonl").read_text().splitlines()[0])
+    run("distill.responses=data", f"data.eval_path={held_out}", "distill.num_iterations=1")
+    assert np.load(tmp_path / "run/eval_rows.npy")[0] not in np.load(tmp_path / "run/train_rows.npy")
 
 
 def test_an_environments_own_reward_needs_no_held_out_prompts(root):

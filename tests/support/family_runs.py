@@ -49,10 +49,15 @@ class FamilyRuns:
         write_rows(folder / "sft.jsonl", [{"prompt": prompt, "response": chosen} for prompt, chosen, _ in ROWS])
         write_rows(folder / "pairs.jsonl", [dict(zip(("prompt", "chosen", "rejected"), r, strict=True)) for r in ROWS])
         write_rows(folder / "prompts.jsonl", [{"prompt": prompt} for prompt, _, _ in ROWS])
+        others = [{"prompt": prompt, "chosen": rejected, "rejected": "Ay."} for prompt, _, rejected in ROWS]
+        self.held_out = f"data.eval_path={write_rows(folder / 'held_out.jsonl', others)}"
         self.reward = function(folder / "reward.py", "float(sum(map(ord, response)) % 7)")
 
     def words(self, stage: str, *words: str) -> list[str]:
-        """Two steps on all rows, which are also evaluated; or one iteration. Later words replace earlier ones."""
+        """Two steps on all rows, which are also evaluated; or one iteration. Later words replace earlier ones.
+
+        Only `run_stage` evaluates on the training rows. Add `self.held_out` for a dry run or a real worker.
+        """
         usual = [f"model.path={self.source}", "logging.tensorboard=false", "logging.progress=none", "optim.lr=0.003"]
         usual += ["train.micro_batch_size=2"]
         if stage in ("sft", "rm", "dpo"):

@@ -7,7 +7,7 @@ import json
 import os
 import random
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
 from rlhf_cli.training.rl import loop
 from rlhf_cli.training.run import session
+from rlhf_cli.training.run.data import overlap
 from rlhf_cli.training.supervised import train as trainer
 from tests.support.probe_sizes import small_probes
 from tests.support.ranks import CURRENT_TEST
@@ -140,6 +141,13 @@ def compose(stage: str, words: tuple[str, ...]) -> Any:
     return composed
 
 
+def _evaluating_on_training_rows(config: Any) -> AbstractContextManager[Any]:
+    """A case that names one file for both compares training and evaluation with one reference, so no row is removed."""
+    path = getattr(config.data, "eval_path", None)
+    is_same = path is not None and path == config.data.path
+    return mock.patch.object(overlap, "keeps_overlap", return_value=True) if is_same else nullcontext()
+
+
 def run_stage(
     stage: str, ranks: Ranks, run_dir: str, overrides: list[str], plots: bool = False, refused: bool = False,
     terminal: io.StringIO | None = None,
@@ -163,7 +171,7 @@ def run_stage(
         run = session.open_run(composed.config, where, process, ranks)
         return train(run.config, run)
 
-    with quick(plots), small_probes():
+    with quick(plots), small_probes(), _evaluating_on_training_rows(composed.config):
         if not refused:
             return work()
         try:

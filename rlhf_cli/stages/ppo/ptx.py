@@ -14,6 +14,7 @@ from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.options.schema import DataConfig, PpoConfig, PtxConfig
 from rlhf_cli.training.run.data.images import load_text
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.data.overlap import without_held_out
 from rlhf_cli.training.run.session import Run
 from rlhf_cli.training.supervised.text import TextReader
 
@@ -53,4 +54,5 @@ def load_ptx(config: PpoConfig, bundle: TokenizerBundle, run: Run[PpoConfig]) ->
     if ptx is None:
         return None, ""
     text = load_text(DataConfig(**vars(ptx.data)), "ppo.ptx.data.path", bundle, run, "ptx")
+    text = without_held_out(text, config.eval, bundle.tokenizer, run)
     return PtxTerm(text.train, ptx, config.train.seed), text.digest

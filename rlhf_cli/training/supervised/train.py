@@ -83,7 +83,7 @@ def prepare_run(
 
 def prepare_tax_text(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, run: Run) -> TextReader | None:
     """Load the text of `eval.tax_path`, if it is set, before any long work. Must be called on all ranks."""
-    rows = load_tax_text(config.tax, config.data, bundle, context_length(model_config(config, bundle)), run, data)
+    rows = load_tax_text(config.tax, config.data, bundle, context_length(model_config(config, bundle)), run)
     if rows is None:
         return None
     budget = planned_budget(config.train.micro_batch_tokens)

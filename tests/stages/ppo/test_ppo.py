@@ -122,8 +122,8 @@ def test_a_reward_finds_its_column_where_no_prompts_are_held_out(ppo: Runs, tmp_
     assert "eval_reward" not in metrics
 
 
-@pytest.mark.parametrize(("trained", "shared"), [(range(2, 9), "2 of 4"), (range(4, 9), None)])
-def test_a_tax_on_the_pretraining_text_gets_a_warning(ppo, tmp_path, capsys, trained, shared):
+@pytest.mark.parametrize(("trained", "shared"), [(range(2, 9), "2 of 7"), (range(4, 9), None)])
+def test_the_tax_text_is_removed_from_the_pretraining_text(ppo, tmp_path, capsys, trained, shared):
     for name, numbers in {"tax": range(6), "ptx": trained}.items():
         texts = [json.dumps({"text": f"the king sees the rose {i}"}) + "\n" for i in numbers]
         (tmp_path / f"{name}.jsonl").write_text("".join(texts))
@@ -132,8 +132,10 @@ def test_a_tax_on_the_pretraining_text_gets_a_warning(ppo, tmp_path, capsys, tra
     words += [f"ppo.ptx.data.cache_dir={tmp_path}"]
     dry_run(compose_stage("ppo", ppo.words(*words)).config, 1)
     ppo.run(tmp_path / "run", *words)
-    for printed in (capsys.readouterr().err, beside(tmp_path / "run", "said").read_text()):
-        assert set(re.findall(r"(\d+ of \d+) rows of eval.tax_path", printed)) == ({shared} if shared else set())
+    for printed in (capsys.readouterr().out, beside(tmp_path / "run", "said").read_text()):
+        assert set(re.findall(r"(\d+ of \d+) training rows are also in eval.tax_path", printed)) == (
+            {shared} if shared else set()
+        )
 
 
 def test_a_dry_run_names_a_source_by_its_place_in_the_config(ppo):

@@ -147,7 +147,7 @@ def test_a_resumed_run_counts_the_files_that_it_replaces(tmp_path, monkeypatch, 
 @pytest.mark.parametrize("stage", ["rm", "ppo"])
 def test_a_dry_run_rejects_only_a_run_that_would_train_on_this_node(runs, tmp_path, monkeypatch, capsys, stage):
     run_dir = tmp_path / "runs/new"
-    config = compose_stage(stage, runs.words(stage, f"run_dir={run_dir}")).config
+    config = compose_stage(stage, runs.words(stage, runs.held_out, f"run_dir={run_dir}")).config
     dry_run = importlib.import_module(STAGES[stage].module).dry_run
     monkeypatch.setattr(shutil, "disk_usage", lambda path: mock.Mock(free=0 if path == tmp_path else 2**50))
     dry_run(config, 2)

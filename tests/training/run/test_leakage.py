@@ -1,4 +1,4 @@
-"""Evaluation rows that this run or an earlier one has trained on."""
+"""Evaluation rows that an earlier run has trained on."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.options.schema.data import PromptSourceConfig
 from rlhf_cli.stages import evaluate, score
-from rlhf_cli.stages.raft import plan as raft
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.training.plan.supervised import dry_run
 from rlhf_cli.training.rl.responses import read_questions
 from rlhf_cli.training.run.data.leakage import (
     TRAINED_ROWS,
@@ -28,7 +26,7 @@ from rlhf_cli.training.run.data.leakage import (
     warn_of_trained_prompts,
 )
 from tests.support.run_files import write_manifest
-from tests.support.stage_cases import compose, rm_words, words, words_from, write_rows
+from tests.support.stage_cases import rm_words, words_from, write_rows
 
 
 def run(folder: Path, trained: list[int] | None, *parents: Path) -> Path:
@@ -67,38 +65,6 @@ def test_circles_end_and_damaged_relatives_are_passed_over(tmp_path: Path) -> No
     (two / "manifest.json").write_text("{")
     (two / TRAINED_ROWS).unlink()
     assert found(one, [2], [0]) == {}
-
-
-@pytest.mark.parametrize("stage", ["sft", "dpo"])
-def test_rows_that_their_weight_leaves_out_are_not_trained_on(stage, policy, tmp_path, capsys):
-    pairs = [{"prompt": "the king" + " sees" * i, "chosen": "the rose", "rejected": "the king"} for i in range(16)]
-    data = write_rows(tmp_path / "data.jsonl", pairs)
-    overrides = words(data, data__weights="[0.5]", data__eval_path=data, data__validation_split_percentage=0)
-    dry_run(compose(stage, tuple(words_from(policy, overrides))).config, 1)
-    printed = "".join(capsys.readouterr())
-    num_trained = int(re.search(r"\((\d+) per epoch", printed)[1])
-    assert 0 < num_trained < 16
-    assert f"{num_trained} of 16 evaluation rows are also training rows" in printed
-
-
-@pytest.mark.parametrize(("stage", "is_cured"), [("sft", True), ("dpo", False)])
-def test_deduplication_is_advised_only_where_it_helps(stage, is_cured, policy, tmp_path, notice_handler):
-    pairs = [{"prompt": "the king", "chosen": "the rose", "rejected": "the king" + " sees" * i} for i in range(16)]
-    data = write_rows(tmp_path / "data.jsonl", pairs)
-    dry_run(compose(stage, tuple(words_from(policy, words(data, data__validation_split_percentage=25)))).config, 1)
-    (message,) = (notice.message for notice in notice_handler.notices if notice.name == "eval_leakage")
-    assert ("data.deduplicate=true" in message) == is_cured
-    assert ("data.eval_path" in message) != is_cured
-
-
-def test_prompts_that_their_weight_leaves_out_are_not_trained_on(policy, tmp_path, capsys, notice_handler):
-    data = write_rows(tmp_path / "data.jsonl", [{"prompt": "the king" + " sees" * i} for i in range(16)])
-    options = [f"model.path={policy}", f"data.path={data}", f"data.eval_path={data}", "data.weights=[0.5]"]
-    raft.dry_run(compose_stage("raft", [*options, "generation.max_new_tokens=4"]).config, 1)
-    num_trained = int(re.search(r"(\d+) to train on", capsys.readouterr().out)[1])
-    assert 0 < num_trained < 16
-    (message,) = (notice.message for notice in notice_handler.notices if notice.name == "eval_leakage")
-    assert message.startswith(f"{num_trained} of 16 evaluation rows are also training rows")
 
 
 def test_evaluate_names_the_runs_that_trained_on_its_prompts(policy, pairs, tmp_path, notice_handler):

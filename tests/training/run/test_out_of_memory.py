@@ -77,7 +77,7 @@ def test_failures_in_each_phase_leave_the_weights_unchanged(runs, tmp_path):
 
 
 def test_the_trial_fails_before_the_first_step(runs, tmp_path):
-    words = runs.words("sft", "train.micro_batch_size=auto", "model.compile=false", "train.max_steps=1")
+    words = runs.words("sft", runs.held_out, "train.micro_batch_size=auto", "model.compile=false", "train.max_steps=1")
     assert start(tmp_path, "sft", words, 1, on_small_gpu, 100).kind == "restart"
     assert not logged(tmp_path, "loss")
     assert start(tmp_path, "sft", words, 1, on_small_gpu, 100) is None
@@ -114,7 +114,7 @@ def test_a_vllm_that_cannot_wake_restarts_with_less_memory(runs, tmp_path):
 
 def test_with_fixed_options_only_a_real_pass_ends_the_run(runs, tmp_path):
     fixed = ["deepspeed=zero2", "model.gradient_checkpointing=false", "model.tiled_mlp=false"]
-    words = runs.words("sft", *fixed, "model.compile=false")
+    words = runs.words("sft", runs.held_out, *fixed, "model.compile=false")
     for _ in range(2):
         assert start(tmp_path, "sft", words, 1, on_small_gpu, 1).kind == "restart"
     assert json.loads((tmp_path / OUT_OF_MEMORY).read_text())["phases"] == [trial.TRIAL, "training"]

@@ -213,7 +213,7 @@ def run_finding_nothing(ranks, run_dir, words):
 
 
 def test_the_dry_run_names_the_tokens_that_are_checked(tied, capsys):
-    dry_run(compose_stage("sft", tied.words("sft", *LORA)).config, 1)
+    dry_run(compose_stage("sft", tied.words("sft", tied.held_out, *LORA)).config, 1)
     row = capsys.readouterr().out.partition("untrained tokens")[2].partition("└")[0]
     assert tied.tokenizer.eos_token in row
 

@@ -180,11 +180,11 @@ def test_a_micro_batch_has_no_more_tokens_than_in_training(longest_trained, size
 
 
 def test_the_dry_run_reads_the_text_and_finds_training_rows(policy, text, tmp_path, capsys):
-    data = write_rows(tmp_path / "data.jsonl", [{"text": text} for text in TEXTS[:2]])
+    data = write_rows(tmp_path / "data.jsonl", [{"text": text} for text in (*TEXTS[:2], "the king")])
     overrides = [*words_from(policy, words(data)), f"eval.tax_path={text}", "eval.tax_rows=4"]
     dry_run(compose("sft", tuple(overrides)).config, 1)
     printed = "".join(capsys.readouterr())
-    assert "2 of 4 rows of eval.tax_path" in printed
+    assert "2 of 3 training rows are also in eval.tax_path" in printed
     assert "on 4 rows" in printed
 
     write_rows(text, [{"text": ""}])

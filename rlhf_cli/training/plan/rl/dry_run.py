@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 import torch
@@ -52,9 +50,9 @@ from rlhf_cli.training.run.automatic import apply_phase
 from rlhf_cli.training.run.commands import command_name
 from rlhf_cli.training.run.data.images import describe_images, for_data, load_text
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle
-from rlhf_cli.training.run.data.leakage import record_prompts
+from rlhf_cli.training.run.data.overlap import without_held_out, without_held_out_prompts
 from rlhf_cli.training.run.data.shown_inputs import WITH_PLACEHOLDER, rl_inputs, show_inputs
-from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
+from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text
 from rlhf_cli.training.run.session import Run
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
@@ -88,8 +86,7 @@ def show_plan(
         prompts = prepare_prompts(
             config.data, bundle.tokenizer, bundle.template, print_wrapped, tools=tools_of, processor=bundle.processor
         )
-        with TemporaryDirectory() as scratch:
-            record_prompts(Path(scratch), prompts.train, prompts.eval)
+        prompts = without_held_out_prompts(prompts, None)
     bundle = for_data(bundle, prompts, config)
     facts = model_facts(config, bundle.template.name, comparable_bundle(config, bundle))
     config = apply_phase(resolver, Phase.DATA, config, facts)
@@ -129,7 +126,7 @@ def show_plan(
     tax_text = load_tax_text(config.eval, config.data, bundle, context_length(models.trained[0].config), None)
     if tax_text is not None and config.ptx is not None:
         ptx_text = load_text(DataConfig(**vars(config.ptx.data)), "ppo.ptx.data.path", bundle, None)
-        warn_of_trained_rows(tax_text, ptx_text.train)
+        without_held_out(ptx_text, config.eval, bundle.tokenizer, None)
     rows += describe_tax_text(tax_text)
     format = response_format(*bundle[:2])
     limit = config.generation.max_new_tokens

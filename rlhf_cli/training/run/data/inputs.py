@@ -68,6 +68,7 @@ from rlhf_cli.training.run.data.leakage import (
     trained_digests,
 )
 from rlhf_cli.training.run.data.new_rows import record_held_out
+from rlhf_cli.training.run.data.overlap import without_held_out, without_held_out_prompts
 from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.training.run.data.shown_inputs import FIRST_ROW, show_inputs, training_inputs
@@ -229,6 +230,7 @@ def load_prompts(
 
     run.announce("reading and tokenizing the prompts")
     prompts = prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)
+    prompts = without_held_out_prompts(prompts, run)
     if run.ranks.is_main:
         record_prompts(run.run_dir, prompts.train, prompts.eval)
         if prompts.eval:
@@ -239,17 +241,17 @@ def load_prompts(
 def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]:
     """What load_tokenizer_bundle and prepare_rows give.
 
-    The digests of what is trained on are kept in the run directory; evaluation rows that an earlier stage, or this one,
-    trains on are counted and reported.
+    The digests of what is trained on are kept in the run directory; evaluation rows that an earlier stage
+    trained on are counted and reported.
     """
     run.announce("reading and tokenizing the data")
     bundle = load_tokenizer_bundle(config, run.run_dir, run)
-    data = load_rows(config.data, bundle, run, "data")
+    data = without_held_out(load_rows(config.data, bundle, run, "data"), config.tax, bundle.tokenizer, run)
     bundle = bundle.as_applied(config, data)
     run.update_manifest(**bundle.template.manifest_entries, trained_on=bundle.trained_on, data=data.info)
     if isinstance(data, PreparedComparisons):
         held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
-        run.say(f"{data.kind}: {len(data.train)} to train on, {held_out}")
+        run.say(f"{data.kind}: {np.count_nonzero(data.train.repeats)} to train on, {held_out}")
     run.say(describe_template(bundle, data))
     show_inputs(run.display, FIRST_ROW, training_inputs(data, bundle.tokenizer, config.HAS_SCORE_HEAD), is_detail=True)
     record_rows(data, run)
@@ -257,7 +259,7 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
 
 
 def record_rows(data: Dataset, run: Run[Any]) -> None:
-    """Keep the digests of the training rows, and report evaluation rows that this or an earlier run trains on."""
+    """Keep the digests of the training rows, and report evaluation rows that an earlier run trained on."""
     if run.ranks.is_main:
         leaked = eval_rows_seen(run.run_dir, data)
         if data.eval is not None:

@@ -1,4 +1,4 @@
-"""Detect evaluation rows that this run or an earlier stage trained on."""
+"""Detect evaluation rows that an earlier stage trained on."""
 
 from __future__ import annotations
 
@@ -47,17 +47,15 @@ def trained_digests(rows: TokenRows | ComparisonRows) -> np.ndarray:
 
 
 def eval_rows_seen(run_dir: Path, data: PreparedText | PreparedComparisons) -> list[Leak]:
-    """Store the digests of a run's training rows. Return and warn of the runs that train on its evaluation rows."""
+    """Store the digests of a run's training rows. Return and warn of earlier runs that had its evaluation rows."""
     prompts = np.fromiter(map(_token_digest, _prompt_tokens(data.train)), np.uint64)
     save_row_digests(run_dir, np.concatenate([trained_digests(data.train), prompts]))
     if data.eval is None:
         return []
     digests, owners = row_digests(data.eval)
-    leaked = find_leaked(run_dir, digests, owners)
-    has_pairs = not isinstance(data.eval, TokenRows) and len(owners) > len(np.unique(owners))
+    leaked = [leak for leak in find_leaked(run_dir, digests, owners) if leak.run_dir != str(run_dir)]
     for leak in leaked:
-        is_own = leak.run_dir == str(run_dir)
-        _warn_of_leak(leak, len(np.unique(owners)), is_own, has_pairs=has_pairs)
+        _warn_of_leak(leak, len(np.unique(owners)))
     return leaked
 
 
@@ -84,12 +82,12 @@ def prompt_digests(prompts: Sequence[Prompt]) -> np.ndarray:
 
 
 def record_prompts(run_dir: Path, train: Sequence[Prompt], held_out: Sequence[Prompt] | None) -> None:
-    """Store the digests of a run's training prompts, and warn if it or an earlier RL run has its held-out ones."""
+    """Store the digests of a run's training prompts, and warn if an earlier RL run has its held-out ones."""
     save_row_digests(run_dir, prompt_digests(train))
     if held_out:
         for leak in find_leaked(run_dir, prompt_digests(held_out), np.arange(len(held_out)), NOT_ANCESTORS):
-            if leak.rows:
-                _warn_of_leak(leak, len(held_out), is_own=leak.run_dir == str(run_dir))
+            if leak.rows and leak.run_dir != str(run_dir):
+                _warn_of_leak(leak, len(held_out))
 
 
 def warn_of_trained_prompts(policy: Path, sources: Sequence[RewardSourceConfig], prompts: Sequence[Prompt]) -> None:
@@ -142,17 +140,11 @@ class Leak(NamedTuple):
     rows: int | None
 
 
-def _warn_of_leak(leak: Leak, total: int, is_own: bool, has_pairs: bool = False) -> None:
+def _warn_of_leak(leak: Leak, total: int) -> None:
     consequence = "so evaluation metrics will be optimistic"
     if leak.rows is None:
         problem = f"{leak.run_dir} has no record of its training rows ({TRAINED_ROWS} is missing)"
         notify("suspect_data", f"{problem}; evaluation rows may be among them")
-    elif is_own:
-        problem = f"{leak.rows} of {total} evaluation rows are also training rows"
-        advice = "Remove them from one side; if both sides come from data.path, set data.deduplicate=true."
-        if has_pairs:  # two pairs with one response in common are not duplicates
-            advice = "A row counts if one of its responses is trained on. Put unseen prompts into data.eval_path."
-        notify("eval_leakage", f"{problem}, {consequence}. {advice}")
     else:
         problem = f"{leak.rows} of {total} evaluation rows were trained on in {leak.run_dir}"
         advice = "Use the same validation split in every stage, or set data.eval_path."

@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import numpy as np
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import DataConfig, PromptDataConfig, TrainingSourceConfig
+from rlhf_cli.options.schema import PromptDataConfig, TrainingSourceConfig
 from rlhf_cli.options.schema.sections import TaxConfig
 from rlhf_cli.training.run.data.images import load_text
-from rlhf_cli.training.run.data.inputs import Dataset, TokenizerBundle
+from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.data.leakage import trained_digests
+from rlhf_cli.training.run.data.overlap import TaxDataConfig
 from rlhf_cli.training.run.session import Run
 
 TAX_LENGTH = 1024  # tokens of a row that count. It is the same in all stages, so that their taxes are comparable.
-
-
-@dataclass
-class TaxDataConfig(DataConfig):
-    LENGTH_KEY = ""
 
 
 def load_tax_text(
@@ -30,14 +24,12 @@ def load_tax_text(
     bundle: TokenizerBundle,
     context_length: int,
     run: Run | None,
-    trained: Dataset | None = None,
 ) -> TokenRows | None:
     """Return the tokens of `eval.tax_path`, or None if it is unset. Must be called on all ranks.
 
     Args:
         own: The options of the run's own data.
         run: None in a dry run.
-        trained: That data. Rows that it shares with the text get a warning.
 
     Raises:
         DataError: The text cannot be used.
@@ -54,18 +46,15 @@ def load_tax_text(
         cache_dir=own.cache_dir,
     )
     try:
-        rows = load_text(data, "eval.tax_path", bundle, run).train
+        return load_text(data, "eval.tax_path", bundle, run).train
     except DataError as error:
         raise DataError(
             "eval.tax_path: cannot be read as SFT data. The data.* options do not apply to it, so correct the file."
             f" The reader reports: {error}"
         ) from error
-    if trained is not None:
-        warn_of_trained_rows(rows, trained.train)
-    return rows
 
 
-def warn_of_trained_rows(rows: TokenRows, trained: TokenRows | ComparisonRows) -> None:
+def warn_of_trained_rows(rows: TokenRows, trained: TokenRows) -> None:
     """Report how many rows of the text are among the training rows, if any are."""
     digests = np.unique(rows.row_digests)
     if num_trained := np.isin(digests, trained_digests(trained)).sum():
