@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -44,6 +45,8 @@ LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)
 NEUTRAL_RESPONSE = "A response."
 OPENRLHF_LABELS = ("label", "labels")
+
+log = logging.getLogger(__name__)
 
 
 class FunctionRaised(RunFailed):
@@ -111,7 +114,7 @@ class FunctionSource:
         if self.code:
             self.label += f", {self.code.co_filename}:{self.code.co_firstlineno}"
         self.description = f"{self.label}, {self.convention} convention"
-        self._warn_of_ignored_options()
+        self._log_ignored_options()
 
     def describe_form(self, texts: Sequence[ScoredText], has_tools: bool) -> str:
         """Say whether the function gets strings or message lists for these rows, and how to change that."""
@@ -145,20 +148,14 @@ class FunctionSource:
         requires_trl_argument = any(name in TRL_EXTRAS for name in self.parameters.required)
         return self.config.messages is None and self._fits_ours_and_trl and not requires_trl_argument
 
-    def _warn_of_ignored_options(self) -> None:
-        takes_reference = any(name in REFERENCE_COLUMNS for name in self._required_columns())
-        if self.config.reference != REFERENCE and self.convention in ("rlhf", "trl") and not takes_reference:
-            names = ", ".join(REFERENCE_COLUMNS)
-            notify(
-                "ignored_option", f"{self.key}.reference: has no effect, since {self.label} requires none of {names}"
-            )
+    def _log_ignored_options(self) -> None:
+        if self.config.reference != REFERENCE and self.convention in ("rlhf", "trl") and not self._named_references():
+            log.info("%s.reference: has no effect, since %s takes no reference", self.key, self.label)
         reads_tokenizer = self.convention in ("trl", "openrlhf", "easyr1") or self._fits_ours_and_trl
         if self.tokenizer is not None and not (reads_tokenizer or self.config.include_prompt):
-            notify("ignored_option", f"{self.key}.tokenizer: has no effect in the {self.convention} convention")
+            log.info("%s.tokenizer: has no effect in the %s convention", self.key, self.convention)
         if self.config.responses_per_call is not None and self.calls([]) is None:
-            notify(
-                "ignored_option", f"{self.key}.responses_per_call: has no effect, since {self.label} takes one response"
-            )
+            log.info("%s.responses_per_call: has no effect, since %s takes one response", self.key, self.label)
 
     @property
     def _fits_ours_and_trl(self) -> bool:
@@ -443,6 +440,14 @@ class FunctionSource:
                 ]
         return []
 
+    def _named_references(self) -> list[str]:
+        """The parameters, also optional ones, that get the column which the option `reference` names."""
+        if self.config.reference == REFERENCE:
+            return []
+        parameters = self.parameters.without_first(2 if self.convention == "rlhf" else 0)
+        names = [name for name in REFERENCE_COLUMNS if name in parameters.by_name and name not in parameters.options]
+        return list(filter(parameters.takes, names or [REFERENCE]))
+
     def _names_for(self, column: str) -> tuple[str, ...]:
         """The columns that can fill a required parameter. One named like a reference takes any usual reference."""
         if column in REFERENCE_COLUMNS and (self.convention == "trl" or column != "answer"):
@@ -452,7 +457,7 @@ class FunctionSource:
     def _missing_columns(self, texts: Sequence[ScoredText], known: Mapping[str, Any]) -> dict[str, list[Any]]:
         """Values for the required parameters that `known` lacks. Raises DataError if the data has none for one."""
         columns = {}
-        for name in self._required_columns():
+        for name in dict.fromkeys([*self._required_columns(), *self._named_references()]):
             is_redirected = name in REFERENCE_COLUMNS and self.config.reference != REFERENCE
             if name in known and not is_redirected:
                 self.columns_seen.add(name)
