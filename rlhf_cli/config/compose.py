@@ -21,12 +21,13 @@ from rlhf_cli.config.deepspeed_file import changes_since
 from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import misplaced_value
 from rlhf_cli.config.layers import BY_STAGE, USER, VARS, Source, split_unknown, unknown_options
+from rlhf_cli.config.line_breaks import with_line_breaks
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.request import Draft, merge_request, read_request
 from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import over_run
-from rlhf_cli.config.switches import unread_normalize, unread_options, with_lora_on
+from rlhf_cli.config.switches import unread_normalize, unread_options, with_lora_on, without_shared_clip
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.block import as_arguments
 from rlhf_cli.options.automatic.composed import PlannedCommand, read_chosen
@@ -157,9 +158,9 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
     requested = draft.origin.merged
     parent = continued_run(requested.checked[0])
     is_branch = bool(option_in(requested.values, "ppo.continue_from"))  # which trains the same weights as its parent
-    is_lenient = draft.is_lenient or is_branch
-    merged, notes = (requested, []) if is_lenient else with_lora_on(requested)
-    origin = draft.origin._replace(merged=merged)
+    merged, notes = (requested, []) if draft.is_lenient or is_branch else with_lora_on(requested)
+    stored = StoredRun.open(resumed).config if resumed and requested.values["resume"] != "redo" else {}
+    origin = draft.origin._replace(merged=without_shared_clip(with_line_breaks(merged, stored)))
     of_runs: list[str] = []
     if not draft.is_constructed:
         origin, of_runs = _with_rules(origin, parent)
@@ -169,9 +170,9 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
         origin = origin._replace(merged=merged, chosen=read_chosen(resumed))
     merged = origin.merged
     config, _, unmet = merged.checked
-    errors, unread = unread_options(merged, is_lenient)
-    if not (resumed or parent):
-        errors += unread_normalize(config, origin)
+    errors, unread = unread_options(merged, draft.is_lenient, bool(resumed))
+    if not resumed:
+        errors += unread_normalize(merged)
     problems = [*draft.problems, *_value_problems(requested, merged), *_as_shown(requested, errors)]
     reported = {canonical(merged.stage, problem.key) for problem in problems}
     return Composed(

@@ -1,4 +1,4 @@
-"""Warn about the options and files of a valid request that its run will not use."""
+"""The options and files of a valid request that its run will not use."""
 
 from __future__ import annotations
 
@@ -11,11 +11,9 @@ from rlhf_cli.options import schema
 from rlhf_cli.options.schema.source_options import ignored_options
 from rlhf_cli.store import artifacts
 
-LITERAL_TEXTS = ("generation.stop", "data.row_format")
 
-
-def request_warnings(config: schema.StageConfig, given: dict[str, Any] | None = None) -> Iterator[Problem]:
-    """Yield a warning for each setting without an effect. `given` has the values that the user wrote."""
+def request_warnings(config: schema.StageConfig) -> Iterator[Problem]:
+    """Yield a warning for each setting that applies only in part."""
     if isinstance(config, schema.ExportConfig):
         model = _readable_model(config.model.path)
         if model and model.head:
@@ -26,22 +24,14 @@ def request_warnings(config: schema.StageConfig, given: dict[str, Any] | None = 
             yield Problem("evaluate.checkpoints", f"{policy} has no checkpoint besides its model's step; {advice}")
     reward = section_of(config, schema.RewardConfig)
     if reward is not None:
-        yield from _reward_warnings(config, reward, given or {})
-    yield from _escape_warnings(given or {})
+        yield from reward.not_normalized()
 
 
-def _escape_warnings(given: dict[str, Any]) -> Iterator[Problem]:
-    """Hydra's grammar and YAML's single quotes keep a backslash, so such a stop string would never match."""
-    for key, value in schema.flatten(given):
-        texts = value if isinstance(value, list) else [value]
-        if key in LITERAL_TEXTS and any("\\n" in str(text) for text in texts):
-            advice = f"For a line break, use double quotes in a YAML file, or `$'{key}=...'` in bash"
-            yield Problem(key, f"has a backslash and an n, which are read as those two characters. {advice}")
-
-
-def _reward_warnings(
-    config: schema.StageConfig, reward: schema.RewardConfig, given: dict[str, Any]
-) -> Iterator[Problem]:
+def unused_options(config: schema.StageConfig, given: dict[str, Any]) -> Iterator[Problem]:
+    """Yield a line for the log about each needless option. `given` has the values that the user wrote."""
+    reward = section_of(config, schema.RewardConfig)
+    if reward is None:
+        return
     given_reward = given.get("reward")
     given_sources = given_reward.get("sources") if isinstance(given_reward, dict) else None
     for key, message in (*reward.ignored(), *ignored_options(reward.sources, given_sources)):
@@ -49,11 +39,11 @@ def _reward_warnings(
         if not is_used_by_stage:
             yield Problem(f"reward.{key}", message)
     for number, source in enumerate(reward.sources):
-        yield from _source_warnings(config, f"reward.sources[{number}]", source)
+        yield from _unused_by_source(config, f"reward.sources[{number}]", source)
 
 
-def _source_warnings(config: schema.StageConfig, key: str, source: schema.RewardSourceConfig) -> Iterator[Problem]:
-    """Yield the warnings about a reward source that depend on the stage or on the model's files."""
+def _unused_by_source(config: schema.StageConfig, key: str, source: schema.RewardSourceConfig) -> Iterator[Problem]:
+    """Yield the needless options of a reward source that depend on the stage or on the model's files."""
     if source.tokenizer and isinstance(config, schema.RlConfig):
         yield Problem(f"{key}.tokenizer", "has no effect in training, which passes the policy's tokens")
     model = _readable_model(source.path) if source.is_model else None

@@ -67,6 +67,7 @@ class Layer(NamedTuple):
         is_deletion: It is an argument ~KEY, or the choice of no preset of its group.
         is_skipped: It is an argument for other stages, which only `${...}` reads.
         is_derived: Its values follow from another setting.
+        is_shared: A file gives it to all of several listed stages.
     """
 
     values: dict[str, Any]
@@ -82,6 +83,7 @@ class Layer(NamedTuple):
     is_deletion: bool = False
     is_skipped: bool = False
     is_derived: bool = False
+    is_shared: bool = False
 
     @staticmethod
     def of(options: Mapping[str, Any], source: Source) -> Layer:

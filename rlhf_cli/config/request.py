@@ -14,7 +14,7 @@ from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.interpolation import resolve
-from rlhf_cli.config.layers import STAGE_ARGUMENTS, VARS, Layer, Source, is_same, listed_stages
+from rlhf_cli.config.layers import SHARED_ARGUMENTS, STAGE_ARGUMENTS, VARS, Layer, Source, is_same, listed_stages
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.owners import misplaced, option_owners, owners_of, skip_warning, training_owners, with_owners_named
 from rlhf_cli.config.presets import layers_of_files
@@ -41,10 +41,11 @@ class Draft(NamedTuple):
     """What a command asks for, before the rules and a stored run fill in the rest.
 
     Attributes:
-        ignored: Warnings about skipped arguments, and about the settings of a DeepSpeed file that are not applied.
+        ignored: Warnings about the settings of a DeepSpeed file that are not applied.
+        skipped: A line for each option that is left to other stages.
         stale: Problems with the files of `reward.run`, which matter only if the stage has work to do.
         is_readable: All of its files were read, and all `${...}` resolved.
-        is_lenient: LoRA's options do not turn it on, and only arguments are rejected if nothing reads them.
+        is_lenient: A program has built the section `lora`, whose options neither turn it on nor are rejected.
         is_constructed: A program has built the whole config, so no rule applies to it.
     """
 
@@ -52,6 +53,7 @@ class Draft(NamedTuple):
     problems: Sequence[Problem] = ()
     notes: Sequence[str] = ()
     ignored: Sequence[str] = ()
+    skipped: Sequence[str] = ()
     stale: Sequence[Problem] = ()
     is_readable: bool = True
     is_lenient: bool = False
@@ -133,6 +135,7 @@ def read_request(
             words.problems = [with_owners_named(problem, arguments, stage, listed) for problem in words.problems]
         shipped = [layer.file for layer in layers if layer.file and layer.file.is_recipe]
         recipe = next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
+        layers = _with_sharing(layers) if len(listed) > 1 else layers
         layers = [_with_source(stage, layer, recipe, files) for layer in layers] + words.layers
         # The presets that name the stage also override the shared arguments.
         layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
@@ -160,8 +163,17 @@ def read_request(
     unused = [*(key for key in in_files if training_owners(stage, key)), *(each.key for each in words.skipped)]
     skipped = [] if chain else [skip_warning(stage, key) for key in dict.fromkeys(unused)]
     found = [*words.problems, *search.problems, *misplaced(stage, words.skipped, listed, chain)]
-    draft = Draft(origin, found, notes, (*expanded.ignored, *skipped), is_readable=not search.problems)
+    draft = Draft(origin, found, notes, tuple(expanded.ignored), skipped, is_readable=not search.problems)
     return Request(name, words, search.directories, expanded.layers, hydra, draft)
+
+
+def _with_sharing(layers: list[Layer]) -> list[Layer]:
+    """Mark the layers that the user's files set or choose outside `stages.NAME`."""
+    own = {layer.position for layer in layers if layer.section}  # a preset has the position of its choice
+    return [
+        layer._replace(is_shared=0 < layer.position < SHARED_ARGUMENTS and layer.position not in own)
+        for layer in layers
+    ]
 
 
 def _file_arguments(root: str, typed: Iterable[str], search: SearchPath, files: DefaultsList) -> list[str]:

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from itertools import product
 from typing import Any, NamedTuple
 
-from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.options.schema.effects import neutral_options
 from rlhf_cli.options.schema.options import Unread
-from rlhf_cli.options.schema.reward import PpoRewardConfig, RewardConfig
+from rlhf_cli.options.schema.reward import RewardConfig
 
 
 class Switch(NamedTuple):
@@ -27,6 +27,8 @@ LORA = "lora.enabled"
 MODE = "model.trainable.mode"
 LAST_LAYERS = "model.trainable.last_layers"
 CLIP_HIGH = "ppo.clip_range_high"
+NORMALIZE = "reward.normalize"
+CLIP = "reward.clip"
 # By the start of the options that need them.
 SWITCHES = {
     "lora.": Switch(LORA, "=true (or lora=r16)"),
@@ -59,9 +61,17 @@ def with_lora_on(merged: Merged) -> tuple[Merged, list[str]]:
     return merged.with_options({LORA: True}, min(map(merged.source, keys))), [note]
 
 
-def unread_options(merged: Merged, is_lenient: bool) -> tuple[list[Problem], list[Problem]]:
-    """Return the errors and the warnings about the user's options whose switch is off. See `Draft.is_lenient`."""
+def unread_options(merged: Merged, is_lenient: bool, is_resumed: bool) -> tuple[list[Problem], list[Problem]]:
+    """Return the errors and the warnings about the user's options whose switch is off.
+
+    An argument is always an error. Any other layer is one if the option would change the result of a new run, unless
+    several stages share that layer.
+
+    Args:
+        is_lenient: See `Draft`.
+    """
     defaults = Merged(merged.stage, [layer for layer in merged.layers if layer.is_default]).values
+    neutral = neutral_options(merged.checked[0])
     errors: list[Problem] = []
     warnings: list[Problem] = []
     for key, (start, switch) in product(merged.stage.options, SWITCHES.items()):
@@ -73,30 +83,46 @@ def unread_options(merged: Merged, is_lenient: bool) -> tuple[list[Problem], lis
         asks_for_nothing = is_default and not key.startswith(("lora.", LAST_LAYERS))
         if asks_for_nothing or switch.is_on(option_in(merged.values, switch.key)):
             continue
-        source = merged.source(key)
-        is_essential = key.startswith(ESSENTIAL) or (key == CLIP_HIGH and source is Source.FILE)
-        is_error = source is Source.ARGUMENT or (is_essential and not (is_lenient or is_default))
         message = f"is only used with {switch.key}{switch.setting}; set that, or remove this option"
-        problem = Problem(key, message) if source is Source.ARGUMENT else Unread(key, message)
-        (errors if is_error else warnings).append(problem)
+        is_for_others = _is_shared(merged, key) and not key.startswith(ESSENTIAL)
+        if merged.source(key) is Source.ARGUMENT:
+            errors.append(Problem(key, message))
+        elif is_resumed or is_for_others or key in neutral or (is_lenient and switch.key == LORA):
+            warnings.append(Unread(key, message))
+        else:
+            errors.append(Unread(key, message))
     return errors, warnings
 
 
-def unread_normalize(config: Any, origin: Origin) -> list[Problem]:
-    """Reject reward.normalize on the command line of a new run that cannot apply it.
+def without_shared_clip(merged: Merged) -> Merged:
+    """Skip a shared reward.clip together with a shared reward.normalize that does not apply, or it cuts raw scores."""
+    is_skipped = _cannot_normalize(merged) and _is_shared(merged, NORMALIZE) and _is_shared(merged, CLIP)
+    return merged.with_options({CLIP: None}, Source.RULE) if is_skipped else merged
 
-    In a file it only gets a warning: that may be a shipped recipe, or the config of a stored run.
-    """
-    reward = getattr(config, "reward", None)
-    if not isinstance(reward, RewardConfig) or isinstance(reward, PpoRewardConfig) or not reward.normalizes_models:
+
+def unread_normalize(merged: Merged) -> list[Problem]:
+    """Reject reward.normalize in a new run that cannot apply it, if the user has asked for it or it has a clip."""
+    layer = merged.layer(NORMALIZE)
+    if not (layer and _cannot_normalize(merged)) or layer.is_derived or layer.source is Source.REPEATED:
         return []
-    layer = origin.merged.layer("reward.normalize")
-    is_argument = origin.merged.source("reward.normalize") is Source.ARGUMENT
-    is_preset = layer and origin.groups.get("reward") == "normalized" and not layer.section
-    if not (is_argument or is_preset) or not reward.sources or any(source.is_model for source in reward.sources):
+    is_own = layer.position > 0 and not layer.is_shared
+    if not is_own and option_in(merged.values, CLIP) is None:
         return []
-    wrong = f"in `rlhf {config.stage}` it scales only reward models, and reward.sources has none"
-    return [Problem("reward.normalize", f"{wrong}; remove it, and scale the scores in the source or with its weight")]
+    wrong = "scales only reward models here, and reward.sources has none"
+    advice = "set reward.normalize=false reward.clip=null, and scale the scores in the source or with its weight"
+    return [Unread(NORMALIZE, f"{wrong}; {advice}")]
+
+
+def _cannot_normalize(merged: Merged) -> bool:
+    reward = getattr(merged.checked[0], "reward", None)
+    if not (isinstance(reward, RewardConfig) and reward.sources and reward.normalizes_models):
+        return False
+    return not any(source.is_model for source in reward.sources)
+
+
+def _is_shared(merged: Merged, key: str) -> bool:
+    layer = merged.layer(key)
+    return layer is not None and layer.is_shared
 
 
 def _is_after(merged: Merged, key: str, switch: str | None) -> bool:

@@ -19,9 +19,19 @@ from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
-from rlhf_cli.config.ignored import request_warnings
-from rlhf_cli.distributed.process import rank_log
-from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RlhfError, RunFailed, unforeseen
+from rlhf_cli.config.ignored import request_warnings, unused_options
+from rlhf_cli.distributed.process import launcher_log, rank_log
+from rlhf_cli.errors import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    ConfigError,
+    ModelError,
+    Problem,
+    RlhfError,
+    RunFailed,
+    message,
+    unforeseen,
+)
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
@@ -118,7 +128,7 @@ def request_problems(config: Any, *, weights_needed: bool = True, pending: Seque
 
 
 def _announce(plan: Plan, weights_needed: bool = True) -> None:
-    """Check a plan. Print its command's notes, its unused options and, for conf=RUN/config.yaml, what differs."""
+    """Check a plan. Print its command's notes, its warnings and, for conf=RUN/config.yaml, what differs."""
     composed = plan.command
     notices.install(notices.Handler())  # a sweep or a notebook starts many runs
     for note in composed.notes:
@@ -128,7 +138,7 @@ def _announce(plan: Plan, weights_needed: bool = True) -> None:
         raise plan.error
     composed.warn()
     if plan.starts_ranks:  # the inputs of a finished run may have been cleaned since
-        for problem in (*composed.draft.ignored, *request_warnings(composed.config, composed.origin.merged.own_values)):
+        for problem in (*composed.draft.ignored, *request_warnings(composed.config)):
             notices.notify("ignored_option", str(problem))
     if (original := composed.origin.repeated) is not None:
         with suppress(ModelError, ConfigError):  # without a readable record, there is nothing to compare with
@@ -166,12 +176,20 @@ def _execute(plan: Plan) -> Outcome:
     with acquire(plan.run, plan.values, is_new), heartbeat(where):
         with writing_to(where):
             record_choices(where, plan.command.origin, is_new)
+            _log_unused_options(plan.command, launcher_log(where))
         notices.hand_over(where)
         _tell_reasons(plan)
         ranks = sum(layout(_launch(config)).ranks)
         processes = "1 process" if ranks == 1 else f"{ranks} processes"
         tell(f"{where}: {plan.state} run, {processes}; loading PyTorch")
         return _run_ranks(where, config, follows=False)
+
+
+def _log_unused_options(composed: Composed, path: Path) -> None:
+    path.parent.mkdir(exist_ok=True)
+    with path.open("a", encoding="utf-8") as log:
+        for line in (*composed.draft.skipped, *unused_options(composed.config, composed.origin.merged.own_values)):
+            print(message(str(line)), file=log)
 
 
 def _tell_reasons(plan: Plan) -> None:

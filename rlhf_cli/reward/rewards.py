@@ -24,10 +24,9 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import PromptColumns
 from rlhf_cli.data.rows import Message, RowColumns
 from rlhf_cli.distributed.device import CPU, device_or_cpu, start_gpu
-from rlhf_cli.errors import DataError
+from rlhf_cli.errors import ConfigError, DataError, Problem
 from rlhf_cli.options.schema import RewardConfig, build
 from rlhf_cli.options.schema.reward import ScorePlan, source_names
-from rlhf_cli.options.schema.source_options import ignored_options
 from rlhf_cli.options.schema.where import conditions, describe_where
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.columns import column_of
@@ -274,8 +273,8 @@ def open_reward(
         source = {"type": "function", **source, "function": LoadedFunction.of(source["function"])}
     given = {"sources": [source], "normalize": normalize, "clip": clip, "batch_size": batch_size}
     config = build(RewardConfig, given)
-    for key, message in (*config.ignored(), *ignored_options(config.sources, [source])):
-        notify("ignored_option", f"reward.{key}: {message}")
+    if normalize and not config.sources[0].is_model:
+        raise ConfigError(Problem("normalize", "scales only a reward model; remove it, and scale the scores yourself"))
     return Scorer(open_rewards(config, _scoring_device(config, device)))
 
 

@@ -132,7 +132,7 @@ def test_a_path_that_a_program_assigns_is_referred_to_compose():
 def test_a_stage_without_deepspeed_leaves_the_file_to_the_stage_that_has_it():
     Path("mine.yaml").write_text("stages: {sft: {}, score: {}}")
     composed = compose(ZERO, "conf=mine.yaml deepspeed=ds.json", "score")
-    assert composed.draft.ignored == ("deepspeed: has no effect on score",)
+    assert composed.draft.skipped == ["deepspeed: has no effect on score"]
 
 
 def test_a_setting_that_is_not_applied_is_a_warning(tmp_path, monkeypatch):

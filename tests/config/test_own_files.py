@@ -129,7 +129,11 @@ def test_a_written_null_is_rejected_if_it_would_have_to_clear_a_section(earlier,
     ("text", "words", "errors", "warnings"),
     [
         ("model.trainable.last_layers: 2", "", ["model.trainable.last_layers"], []),
-        ("model.trainable.last_layers: 1", "", [], ["model.trainable.last_layers"]),
+        ("model.trainable.last_layers: 1", "", ["model.trainable.last_layers"], []),
+        ("model.trainable.last_layers: 2\nstages: {sft: {}, rm: {}}", "", ["model.trainable.last_layers"], []),
+        ("train.early_stopping.min_delta: 0.1", "", ["train.early_stopping.min_delta"], []),
+        ("train.early_stopping.min_delta: 0.1\nstages: {sft: {}, rm: {}}", "", [], ["train.early_stopping.min_delta"]),
+        ("stages: {sft: {train.early_stopping.min_delta: 0.1}, rm: {}}", "", ["train.early_stopping.min_delta"], []),
         ("model.trainable.last_layers: 2", "model.trainable.mode=all", [], []),
         ("logging.wandb: false\nstages: {sft: {logging.wandb_project: mine}}", "", [], ["logging.wandb_project"]),
         ("logging: {wandb_project: mine}", "", [], ["logging.wandb_project"]),
@@ -144,6 +148,12 @@ def test_a_written_null_is_rejected_if_it_would_have_to_clear_a_section(earlier,
 def test_an_option_that_nothing_reads_is_reported(text, words, errors, warnings):
     composed = compose(text, words)
     assert (keys(composed.problems), keys(composed.unread)) == (errors, warnings)
+
+
+def test_a_run_resumes_with_an_option_that_nothing_reads():
+    text = "train.early_stopping.min_delta: 0.1"
+    start(compose(text)._replace(problems=[]))
+    assert (compose(text).problems, job.plan_for(compose(text)).state) == ([], "unfinished")
 
 
 def test_a_constructed_section_does_not_turn_lora_on():
@@ -310,7 +320,7 @@ def test_a_file_without_the_inputs_only_adds_to_a_run():
 def test_a_branch_trains_the_same_weights_as_its_parent():
     start(compose("", LEARNED, "ppo"))
     branch = compose("lora.r: 8", "ppo.continue_from=run run_dir=branch", "ppo")
-    assert (branch.config.lora.enabled, branch.problems, keys(branch.unread)) == (False, [], ["lora.r"])
+    assert (branch.config.lora.enabled, keys(branch.problems)) == (False, ["lora.r"])
 
 
 def test_a_list_replaces_the_stored_one_and_an_index_edits_it(monkeypatch):

@@ -134,7 +134,7 @@ def test_a_changed_input_is_named(rlhf, chain, changes):
     assert not replaced()
 
 
-def test_an_unused_option_is_printed_once_and_stored(rlhf, monkeypatch):
+def test_a_warning_about_an_option_is_printed_once_and_stored_and_a_needless_option_is_logged(rlhf, monkeypatch):
     def ranks(run_dir, launch):
         result = fake_ranks(run_dir, launch)
         manifest.notice_handler(run_dir, tell)
@@ -143,9 +143,13 @@ def test_an_unused_option_is_printed_once_and_stored(rlhf, monkeypatch):
     rlhf("sft")
     rlhf("dpo")
     monkeypatch.setattr(job, "run_job", ranks)
-    assert rlhf("ppo", "reward.batch_size=2").count("warning: reward.batch_size") == 1
+    Path("ds.json").write_text('{"fp16": {"loss_scale": 128}}')
+    words = ["reward.batch_size=2", "deepspeed=ds.json"]
+    printed = rlhf("ppo", *words)
+    assert (printed.count("warning: "), "reward.batch_size" in printed) == (1, False)
+    assert "reward.batch_size" in Path("runs/ppo/logs/launcher.log").read_text()
     assert [entry["name"] for entry in read_manifest(Path("runs/ppo"))["alarms"]] == ["ignored_option"]
-    assert "warning" not in rlhf("ppo", "reward.batch_size=2"), "a finished run starts nothing"
+    assert "warning" not in rlhf("ppo", *words), "a finished run starts nothing"
 
 
 def test_touched_copied_and_deleted_inputs_are_no_change(rlhf, tmp_path, monkeypatch, capsys):

@@ -1,4 +1,4 @@
-"""Reward options that no source of a run reads are rejected or named in a warning."""
+"""Reward options that no source of a run reads are rejected or logged."""
 
 import json
 from dataclasses import fields
@@ -9,8 +9,9 @@ import torch
 import yaml
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.ignored import request_warnings
+from rlhf_cli.config.ignored import request_warnings, unused_options
 from rlhf_cli.data.rows import Message
+from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, build, to_dict
 from rlhf_cli.options.schema.source_options import ignored_options
 from rlhf_cli.reward import open_reward
@@ -29,7 +30,6 @@ MODEL = "{path: some/model}"
     ("stage", "sources", "words", "keys"),
     [
         ("grpo", SERVER, ["reward.normalize=true"], []),
-        ("ppo", SERVER, ["reward=normalized", "reward.moments=manifest"], ["reward.normalize"]),
         ("ppo", SERVER, ["conf=quickstart"], []),
         ("raft", SERVER, ["conf=quickstart"], ["reward.normalize"]),
         ("score", "{type: math}", ["reward.batch_size=2"], []),
@@ -52,7 +52,8 @@ MODEL = "{path: some/model}"
 def test_an_option_that_no_source_reads_is_named(stage, sources, words, keys):
     composed = compose_stage(stage, [f"reward.sources=[{sources}]", *words])
     assert not composed.problems
-    assert [warning.key for warning in request_warnings(composed.config, composed.origin.merged.own_values)] == keys
+    found = [*request_warnings(composed.config), *unused_options(composed.config, composed.origin.merged.own_values)]
+    assert [problem.key for problem in found] == keys
 
 
 @pytest.mark.parametrize(
@@ -60,11 +61,25 @@ def test_an_option_that_no_source_reads_is_named(stage, sources, words, keys):
     [
         *((stage, "reward.normalize=true") for stage in ("score", "evaluate", "raft", "distill")),
         ("raft", "reward=normalized"),
+        ("raft", "conf=quickstart reward.clip=5"),
+        ("ppo", "reward=normalized reward.moments=manifest"),
     ],
 )
 def test_a_new_run_that_cannot_normalize_is_rejected(stage, word):
-    problems = compose_stage(stage, [f"reward.sources=[{SERVER}]", word]).problems
+    problems = compose_stage(stage, [f"reward.sources=[{SERVER}]", *word.split()]).problems
     assert [problem.key for problem in problems] == ["reward.normalize"]
+
+
+@pytest.mark.parametrize("line", ["reward: normalized", "reward: {normalize: true, clip: 5}"])
+def test_only_a_shared_layer_may_normalize_in_vain_and_then_it_clips_nothing(line, tmp_path):
+    def compose(stage, text):
+        (tmp_path / "own.yaml").write_text(text)
+        return compose_stage(stage, [f"conf={tmp_path}/own.yaml", f"reward.sources=[{SERVER}]"])
+
+    for text in line, f"stages: {{ppo: {{}}, raft: {{{line}}}}}":
+        assert [problem.key for problem in compose("raft", text).problems] == ["reward.normalize"]
+    ppo, raft = (compose(stage, f"{line}\nstages: {{ppo: {{}}, raft: {{}}}}") for stage in ("ppo", "raft"))
+    assert (ppo.config.reward.clip, raft.config.reward.clip, raft.problems) == (5, None, [])
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
@@ -91,21 +106,36 @@ def length(prompts, responses):
     return [100.0 + len(response) for response in responses]
 
 
-@pytest.mark.parametrize("option", [{"normalize": True}, {"reference": "gold"}, {"timeout": 30}])
-def test_a_function_keeps_its_scores_and_warns(option, notice_handler):
-    assert open_reward(length, **option).score(None, ["ab"]) == [102.0]
-    assert f".{next(iter(option))}:" in notice_handler.notices[0].message
+def test_a_function_cannot_be_normalized():
+    with pytest.raises(ConfigError, match="normalize"):
+        open_reward(length, normalize=True)
+
+
+def optional_reference(prompts, responses, solution=None):
+    return list(map(float, solution))
+
+
+def any_column(completions, **columns):
+    return list(map(float, columns["reference"]))
+
+
+@pytest.mark.parametrize("function", [optional_reference, any_column])
+def test_the_named_reference_reaches_a_function_that_does_not_require_it(function):
+    source = {"type": "function", "function": f"{__name__}.{function.__name__}", "reference": "gold"}
+    rewards = open_rewards(build(RewardConfig, {"sources": [source]}), torch.device("cpu"))
+    (scores,) = rewards.score([ScoredText((Message("user", "?"),), "a", {"gold": "7"})]).by_source.values()
+    assert scores.tolist() == [7]
 
 
 def test_a_copy_of_a_stored_config_names_no_option_in_vain(tmp_path):
     values = compose_stage("score", [f"reward.sources=[{MODEL}, {SERVER}]"]).values
     (tmp_path / "copy.yaml").write_text(yaml.safe_dump(values))
     composed = compose_stage("score", [f"conf={tmp_path}/copy.yaml"])
-    assert list(request_warnings(composed.config, composed.origin.merged.own_values)) == []
+    assert list(unused_options(composed.config, composed.origin.merged.own_values)) == []
 
 
 @pytest.mark.parametrize("kind", get_args(RewardSourceConfig.__annotations__["type"]))
-def test_every_option_is_read_by_a_source_or_named_in_a_warning(kind, tmp_path):
+def test_every_option_is_read_by_a_source_or_logged(kind, tmp_path):
     """This fails for a new option until the types that read it list it in their records, and only those."""
     server = Server()
     if kind == "judge":

@@ -108,7 +108,7 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         return
     if problems := job.request_problems(config, weights_needed=False):
         raise ConfigError(composed.spelling.applied(problems))
-    for problem in request_warnings(config, composed.origin.merged.own_values):
+    for problem in request_warnings(config):
         notices.notify("ignored_option", str(problem))
     stage = STAGES[link.stage]
     if link.awaited and not stage.trains:  # their dry runs may load weights

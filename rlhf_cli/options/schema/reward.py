@@ -412,9 +412,9 @@ class RewardConfig(Options):
         return False
 
     def ignored(self) -> Iterator[Problem]:
-        """Options that are set, but that these sources do not read. Releases accepted them, so they only warn."""
-        if self.normalizes_models:
-            yield from self._not_normalized()
+        """Options that are set, but that these sources do not read."""
+        if self.normalizes_models and not any(source.is_model for source in self.sources):
+            yield Problem("normalize", "has no effect: it scales only reward models, and there is none")
         if not any(source.kind.is_batched for source in self.sources) and self.batch_size != RewardConfig().batch_size:
             *types, last = (name for name, kind in SOURCE_TYPES.items() if kind.is_batched)
             yield Problem("batch_size", f"no source reads it; it applies to the types {', '.join(types)} and {last}")
@@ -422,7 +422,8 @@ class RewardConfig(Options):
             if source.sees == "response" and source.template != "auto":
                 yield Problem(f"sources[{number}].template", "has no effect with sees: response")
 
-    def _not_normalized(self) -> Iterator[Problem]:
+    def not_normalized(self) -> Iterator[Problem]:
+        """Yield a warning if reward.normalize scales some sources, but not others of an unknown scale."""
         advice = "Scale the scores in the source or with its weight, or use reward.moments=running in PPO and GRPO"
         if self.clip is not None:
             advice = f"reward.clip={self.clip:g} then clips raw scores. {advice}"
@@ -432,10 +433,8 @@ class RewardConfig(Options):
             for number, source in enumerate(self.sources)
             if not (source.is_model or source.kind.is_bounded) and source.weight != 0
         ]
-        if not any(source.is_model for source in self.sources):
-            yield Problem("normalize", f"has no effect: it scales only reward models, and there is none. {advice}")
-        elif unbounded:
-            yield Problem("normalize", f"scales only reward models, not {' or '.join(unbounded)}. {advice}")
+        if self.normalizes_models and unbounded and any(source.is_model for source in self.sources):
+            yield Problem("reward.normalize", f"scales only reward models, not {' or '.join(unbounded)}. {advice}")
 
 
 @dataclass

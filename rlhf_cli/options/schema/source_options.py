@@ -1,7 +1,7 @@
 """Which options a reward source reads.
 
-Any other option is rejected if it has another value than its default. If it is only named, with its default, it gets
-a warning: `sandbox: bwrap` on a function must not pass for a sandbox.
+Any other option is rejected if it has another value than its default. If it is only named, with its default, it is
+logged.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

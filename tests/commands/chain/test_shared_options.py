@@ -109,9 +109,9 @@ def test_an_option_that_no_stage_of_the_chain_accepts_is_rejected(word, new_proj
 
 def test_a_stage_on_its_own_skips_only_the_options_of_all_training_stages(new_project, capsys):
     assert main(["merge-lora", *TINY, "train.seed=2", "launch=slurm", "--cfg=job"]) == 0
-    assert compose_stage("merge-lora", [*TINY, "train.seed=2"]).draft.ignored == (
+    assert compose_stage("merge-lora", [*TINY, "train.seed=2"]).draft.skipped == [
         "train.seed: has no effect on merge-lora",
-    )
+    ]
     assert main(["ppo", *TINY, "train.max_steps=10"]) == 2
     assert "stages.sft.train.max_steps=10 stages.rm.train.max_steps=10" in capsys.readouterr().err
 
@@ -125,8 +125,8 @@ def test_one_list_of_arguments_serves_five_separate_commands():
     merge = composed["merge-lora"]
     assert (merge.config.resume, merge.config.logging.verbose) == ("redo", True)
     assert merge.values == compose_stage("merge-lora", own).values
-    assert len(merge.draft.ignored) == len(skipped)
-    assert "merge.output_dtype" in merge.draft.ignored[-1]
+    assert len(merge.draft.skipped) == len(skipped)
+    assert "merge.output_dtype" in merge.draft.skipped[-1]
 
 
 def test_a_merge_skips_an_own_preset_unless_it_is_global(tmp_path):
@@ -149,7 +149,7 @@ def test_a_stage_without_training_accepts_the_guides_shared_file(stage, tmp_path
     (tmp_path / "own.yaml").write_text("defaults: [common, {lora: qlora}, _self_]")
     composed = compose_stage(stage, [f"conf={tmp_path}/own.yaml"])
     assert (composed.problems, composed.values) == ([], compose_stage(stage, []).values)
-    assert [warning.partition(":")[0] for warning in composed.draft.ignored] == ["deepspeed", "train.seed"]
+    assert [warning.partition(":")[0] for warning in composed.draft.skipped] == ["deepspeed", "train.seed"]
 
 
 @pytest.mark.parametrize("line", ["train.sede: 2", "model.path: x", "data: hh", "data.validation_split_percentage: 5"])
