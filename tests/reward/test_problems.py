@@ -38,3 +38,11 @@ def test_pass_at_k_and_rankings_are_per_problem(tmp_path, forked_rank):
     assert cli.main(["score", *options]) == 0
     assert read_manifest(tmp_path / "run")["metrics"]["pass@2"] == pytest.approx(2 / 3)
     assert [row["scores"] for row in rows(tmp_path / "run/comparisons.jsonl")] == [[1, 0], [0, 1]]
+
+
+def test_requested_comparisons_that_do_not_exist_fail_the_run_and_keep_its_scores(tmp_path, forked_rank):
+    data = [{"prompt": "Guess.", "secret": 3, "response": guess} for guess in ("4", "5")]
+    options = [f"data.path={write_rows(tmp_path / 'rows.jsonl', data)}", f"run_dir={tmp_path / 'run'}"]
+    options += ["reward.sources=[{type: math, reference: secret}]", "score.comparisons=true"]
+    assert [cli.main(["score", *options, f"resume={resume}"]) for resume in ("auto", "auto", "keep")] == [1, 1, 0]
+    assert len(rows(tmp_path / "run/scores.jsonl")) == 2

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from rlhf_cli.common.files import write_json, write_rows
-from rlhf_cli.common.notices import kept_with, notify
+from rlhf_cli.common.notices import fail_result, kept_with, notify
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object, from_main
@@ -152,7 +152,7 @@ def _write_comparisons(run: Run[ScoreConfig], rewards: Rewards) -> int:
     is_relative = any(judge.config.weight for judge in ranking_judges(rewards))
     count = write_comparisons(run.run_dir, rewards.needs, is_relative, skipped)
     if not count:
-        notify("skipped_rows", f"{COMPARISONS} is empty: no problem has two responses with different scores")
+        fail_result(f"{COMPARISONS} is empty, since no problem has two responses with different scores")
     return count
 
 
