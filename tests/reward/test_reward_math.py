@@ -74,9 +74,10 @@ def test_an_exception_is_logged_with_its_traceback_and_is_not_a_timeout(tmp_path
     faulty.write_text(TOLERANCE.read_text() + fault)
     monkeypatch.setattr("rlhf_cli.reward.math.source.TOLERANCE", faulty)
     source = MathSource(RewardSourceConfig(type="math"), "math", "reward.sources[0]", RunContext())
-    assert grade(source, answer("1/77", r"\boxed{77^{-1}}"), answer("1/2", r"\boxed{2^{-1}}")) == [0, 1]
-    assert (source.stats.counts["errors"], source.stats.counts["timeouts"]) == (1, 0)
-    (notice,) = notice_handler.notices
+    cases = [("1/77", r"\boxed{77^{-1}}"), ("1/2", r"\boxed{77^{-1}}"), ("1/2", r"\boxed{2^{-1}}")]
+    assert grade(source, *(answer(*case) for case in cases)) == pytest.approx([float("nan"), 0, 1], nan_ok=True)
+    assert (source.stats.counts["errors"], source.stats.counts["timeouts"]) == (2, 0)
+    notice, _ = notice_handler.notices
     assert "in rounded_decimals" in notice.message
     assert "ZeroDivisionError" in notice.message
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import subprocess
@@ -29,7 +30,7 @@ SEVERAL_VALUES = re.compile(r",(?!\d{3}\b)|[(\[{][^()\[\]{}]*,|\\(?:pm|cup|[lg]e
 
 
 class MathSource:
-    """1 if the final answer equals the reference, else 0."""
+    """1 if the final answer equals the reference, else 0. There is no score if the grader fails on the reference."""
 
     def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
         self.name = name
@@ -57,8 +58,10 @@ class MathSource:
                 verdict = "equal"
             if verdict != "equal" and (not answer.text or len(answer.values) != len(reference.values)):
                 self.stats.counts["no_answer"] += 1
+            if verdict == "error" and any(self._ask(each.text, each.text)[0] == "error" for each in reference.values):
+                verdict = "ungradable"  # whatever the response is; one that breaks the grader itself stays wrong
             self._report(verdict, detail, text, index)
-            rewards.append(float(verdict == "equal"))
+            rewards.append(math.nan if verdict == "ungradable" else float(verdict == "equal"))
             progress(1)
         return rewards
 
@@ -79,9 +82,10 @@ class MathSource:
             self.stats.counts["timeouts"] += 1
             problem = f"grading {row} exceeded its time_limit of {self.time_limit} CPU seconds or its memory"
             notify("unscored", f"{who}: {problem}, so it scores 0", subject=f"{who} timeout")
-        elif verdict == "error":
+        elif verdict in ("error", "ungradable"):
             self.stats.counts["errors"] += 1
-            notify("unscored", f"{who}: grading {row} failed, so it scores 0:\n{detail}", subject=f"{who} error")
+            cause = "response, so it scores 0" if verdict == "error" else "reference, so it has no score"
+            notify("unscored", f"{who}: grading {row} failed on the {cause}:\n{detail}", subject=f"{who} {verdict}")
         elif verdict == "unparsed":
             self.stats.counts["unparsed_references"] += 1
             given = reference_text(text, index, self.column, self.name)
@@ -96,10 +100,13 @@ class MathSource:
         is_equal = compare_directly(reference, answer)
         if is_equal is not None:
             return ("equal" if is_equal else "different"), ""
+        return self._ask(reference.text, answer.text)
+
+    def _ask(self, reference: str, answer: str) -> tuple[str, str]:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         with suppress(BrokenPipeError):
-            self._process.stdin.write(json.dumps([reference.text, answer.text]) + "\n")
+            self._process.stdin.write(json.dumps([reference, answer]) + "\n")
             self._process.stdin.flush()
         line = self._process.stdout.readline()
         if not line:
