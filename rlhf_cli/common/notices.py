@@ -79,7 +79,6 @@ KINDS = {
     "changed_head": Kind(RESULT, CHECK, "A reward model's training does not start from the scores of its stored head."),
     "shifted_scores": Kind(RESULT, CHECK, "Merging has shifted a reward model's scores.", True),
     "rounded_adapter": Kind(RESULT, CHECK, "Merging has rounded away over a tenth of an adapter."),
-    "idle_adapter": Kind(RESULT, CHECK, "A merged adapter has no effect on its base."),
     "failed_result": Kind(RESULT, CHECK, "The run failed with this result, which only `resume=keep` accepts."),
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),
     "model_not_saved": Kind(RESULT, CHECK, "A model beside the result, such as the last policy, could not be saved."),

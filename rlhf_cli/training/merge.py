@@ -34,7 +34,7 @@ from rlhf_cli.models.layout.sequence_shard import Columns
 from rlhf_cli.models.load import DTYPES, load_policy, read_config
 from rlhf_cli.models.lora import adapted_names, load_adapter
 from rlhf_cli.models.lora.merge import adapted_layers, merge_adapter
-from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED, KeptChange
+from rlhf_cli.models.lora.rounding import KEPT_FRACTION, KeptChange
 from rlhf_cli.models.lora.stored import PREFIX, adapter_settings, adapter_shapes, is_adapter_tensor, without_duplicates
 from rlhf_cli.models.quantized import is_dequantizable
 from rlhf_cli.models.save import save_model
@@ -91,7 +91,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
     num_changed = count_changed_tensors(model, inputs.adapter)
     kept = KeptChange()
     merged, metrics = merge_layers(model, settings, run_dir, display, kept)
-    metrics[TENSORS_MERGED] = 0.0 if kept.is_idle else float(num_changed)
+    metrics["tensors_merged"] = float(num_changed)
 
     verification: dict[str, Any] = {"skipped": "merge.verify=never"} if expected is None else {}
 
@@ -374,14 +374,18 @@ def merge_layers(
 
     display.start(0, num_layers, "layer")
     merged = merge_adapter(model, store, kept)
+    if kept.is_idle:
+        raise ModelError(
+            f"the adapter {config.adapter} has no effect: merging it changes no weight of its base. Check that"
+            " lora_alpha in its adapter_config.json is not 0, and that it was saved after training"
+        )
     display.stop()
     for parameter in merged.parameters():
         dtype = DTYPES.get(config.output_dtype, parameter.dtype)
         if dtype != parameter.dtype:
             parameter.data = on_disk(parameter.data, dtype, scratch)
     metrics = {"layers_merged": float(num_layers), "perf/peak_memory_gb": max(memory)}
-    if not kept.is_idle:  # a head or embeddings are copied, and so are kept whole
-        metrics[KEPT_FRACTION] = 1.0 if kept.fraction is None else kept.fraction
+    metrics[KEPT_FRACTION] = 1.0 if kept.fraction is None else kept.fraction  # a copied head is kept whole
     return merged, metrics
 
 

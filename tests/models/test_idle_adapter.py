@@ -8,6 +8,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassifi
 from rlhf_cli.cli import main
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.merge import merge_adapter
+from rlhf_cli.models.lora.rounding import KeptChange
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.tiny_models import tiny_tokenizer
 
@@ -48,12 +49,13 @@ def save(folder, trained, model_class=LlamaForCausalLM, **options):
         ("modules_to_save", {"task_type": "SEQ_CLS"}, False),
     ],
 )
-def test_only_an_adapter_without_effect_warns(trained, options, is_idle, tmp_path, notice_handler):
+def test_only_an_adapter_without_effect_is_idle(trained, options, is_idle, tmp_path):
     model_class = LlamaForSequenceClassification if "task_type" in options else LlamaForCausalLM
     assert save(tmp_path, trained, model_class, **options) == is_idle
     base = model_class.from_pretrained(str(tmp_path / "base"))
-    merge_adapter(load_adapter(base, tmp_path / "adapter", full_precision=True))
-    assert ("idle_adapter" in [notice.name for notice in notice_handler.notices]) == is_idle
+    kept = KeptChange()
+    merge_adapter(load_adapter(base, tmp_path / "adapter", full_precision=True), kept=kept)
+    assert kept.is_idle == is_idle
 
 
 @pytest.mark.parametrize(
@@ -64,11 +66,9 @@ def test_only_an_adapter_without_effect_warns(trained, options, is_idle, tmp_pat
         ("export export.format=hf model.path=", ""),
     ],
 )
-def test_no_fraction_of_nothing_is_reported(command, trained, tmp_path, quick_rank):
+def test_an_adapter_without_effect_is_neither_merged_nor_exported(command, trained, tmp_path, quick_rank, capsys):
     is_idle = save(tmp_path, trained, task_type="CAUSAL_LM")
     tiny_tokenizer().save_pretrained(tmp_path / "base")
-    assert main([*f"{command}{tmp_path}/adapter".split(), f"run_dir={tmp_path}/run"]) == 0
-    manifest = read_manifest(tmp_path / "run")
-    assert ("idle_adapter" in [alarm["name"] for alarm in manifest.get("alarms") or []]) == is_idle
-    assert manifest["metrics"].get("kept_fraction") == (None if is_idle else 1)
-    assert ("100.0%" in (tmp_path / "run/logs/rank_0.log").read_text()) != is_idle
+    assert main([*f"{command}{tmp_path}/adapter".split(), f"run_dir={tmp_path}/run"]) == (2 if is_idle else 0)
+    assert ("lora_alpha" in capsys.readouterr().err) == is_idle
+    assert read_manifest(tmp_path / "run")["metrics"].get("kept_fraction") == (None if is_idle else 1)

@@ -12,7 +12,6 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.models.architecture import has_tied_head, head, text_config
 from rlhf_cli.models.lora.rounding import KeptChange
 from rlhf_cli.models.token_rows import layers_with_rows, remove_rows, replaced_ids
@@ -41,8 +40,7 @@ def merge_adapter(
     """The plain model that computes what `model` does. The base's weights must be neither sharded nor quantized.
 
     Each weight is merged in an fp32 copy and rounded once. The copy also keeps a change of the head away from tied
-    embeddings, which PEFT's own merge would change too; the result is untied if the two differ. An adapter
-    without any effect gets a warning.
+    embeddings, which PEFT's own merge would change too; the result is untied if the two differ.
 
     Args:
         model: The result of `load_adapter` with `full_precision`. It is unusable afterwards.
@@ -76,8 +74,6 @@ def merge_adapter(
     _merge_rows(merged, store)
     if was_tied:
         _tie_if_equal(merged)
-    if not has_effect:
-        warn_of_idle_adapter(origin.folder)
     if kept is not None:
         kept.is_idle = not has_effect
     return merged
@@ -90,12 +86,6 @@ def _merge_and_compare(layer: Any, name: str, weight: Tensor) -> bool:
         before["bias"] = bias.detach().clone()
     layer.merge()
     return any(bool((getattr(layer.get_base_layer(), key) != old).any()) for key, old in before.items())
-
-
-def warn_of_idle_adapter(folder: str) -> None:
-    problem = f"the adapter {folder} has no effect: merging it changes no weight of its base"
-    advice = "Check that lora_alpha in its adapter_config.json is not 0, and that it was saved after training"
-    notify("idle_adapter", f"{problem}. {advice}", subject=folder)
 
 
 def _merge_rows(model: PreTrainedModel, store: Callable[[Tensor, torch.dtype], Tensor]) -> None:

@@ -15,7 +15,6 @@ from rlhf_cli.common.notices import notify
 
 MIN_KEPT_FRACTION = 0.9
 KEPT_FRACTION = "kept_fraction"  # the metric's name
-TENSORS_MERGED = "tensors_merged"  # likewise; 0 for an adapter without effect
 CHUNK_SIZE = 2**20  # elements
 
 

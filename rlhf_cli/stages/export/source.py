@@ -21,7 +21,7 @@ from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import load_config, load_policy
-from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED
+from rlhf_cli.models.lora.rounding import KEPT_FRACTION
 from rlhf_cli.models.quantized import is_dequantizable
 from rlhf_cli.models.save import base
 from rlhf_cli.models.save.code import code_files
@@ -174,7 +174,7 @@ def write_full_model(source: Source, work: Path, display: Display, link_weights:
     target = work / "model"
     if source.inputs is not None and source.merge is not None:
         metrics = write_merged_model(source.inputs, source.merge, work, display).metrics
-        return target, {name: metrics[name] for name in (KEPT_FRACTION, TENSORS_MERGED) if name in metrics}
+        return target, {name: metrics[name] for name in (KEPT_FRACTION, "tensors_merged") if name in metrics}
     trusts = source.settings.trust_remote_code
     wanted = [*MODEL_FILES, *(Path(name).name for name in source.tokenizer.vocab_files_names.values())]
     patterns = [*wanted, *(base.CODE_FILES if trusts else ())]

@@ -17,8 +17,7 @@ from rlhf_cli.data.render.templates import describe
 from rlhf_cli.distributed.process import RankProcess
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.internals.of_transformers import commit_hash
-from rlhf_cli.models.lora.merge import warn_of_idle_adapter
-from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED, warn_of_lost_change
+from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportConfig, ExportTargetConfig, to_dict
 from rlhf_cli.reporting.display import Display
@@ -89,8 +88,6 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
         write_json(run_dir / EXPORT_RECORD, record | {"max_kl": settings.max_kl, "projector_mode": projector_mode})
     else:
         display.say(f"{output} is already exported")
-        if record["metrics"].get(TENSORS_MERGED) == 0:
-            warn_of_idle_adapter(source.found.path)
     rows = [*_check_rows(record["checks"]), ("output", str(output))]
     projector = {"projector": record["projector"]} if record.get("projector") else {}
     rows += projector.items()
