@@ -14,12 +14,13 @@ from rlhf_cli.options.automatic.block import Lines, from_json
 from rlhf_cli.options.automatic.composed import Chosen, read_chosen
 from rlhf_cli.options.automatic.facts import IS_GRPO, PARENT
 from rlhf_cli.options.automatic.optimization import PPO_STEPS
+from rlhf_cli.options.automatic.penalty import is_grpo_preset
 from rlhf_cli.options.automatic.resolver import Resolver
-from rlhf_cli.options.automatic.rewards import KL_COEF, is_grpo_preset
+from rlhf_cli.options.automatic.rewards import KL_COEF
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.automatic.table import composed_inputs, composed_options
 from rlhf_cli.options.schema import STAGES, to_dict
-from rlhf_cli.options.schema.edits import option_in, with_options
+from rlhf_cli.options.schema.edits import option_in, with_options, with_values
 from rlhf_cli.options.schema.options import Unset, collect
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import read_manifest
@@ -86,6 +87,8 @@ def _choose_for_branch(
         return _choose(config, set(options), is_grpo)
     defaults = {key: 0.0 if key == KL_COEF and is_grpo else attrgetter(key)(requested) for key in options}
     changed = {key for key, default in defaults.items() if attrgetter(key)(config) != default}
+    if KL_COEF not in fixed | changed:
+        config = with_values(config, {KL_COEF: requested.ppo.kl_coef})
     return _choose(config, fixed | changed | {*PPO_STEPS.options}, is_grpo)
 
 

@@ -15,6 +15,7 @@ MAX_KL_ERROR = 0.2
 # The proportional controller acts beyond both. They are the target of arXiv 1909.08593, on its responses of 24 tokens.
 ALLOWED_KL = 6.0  # nats per response
 ALLOWED_KL_PER_TOKEN = 0.25
+MAX_FACTOR = 4.0  # so that a run that needs a high KL can still learn
 
 MIN_RESPONSES = 8  # for the test of a negative KL
 
@@ -39,18 +40,23 @@ def kl_estimate(logprobs: Tensor, ref_logprobs: Tensor, kind: str) -> Tensor:
     return torch.expm1(-k1) + k1
 
 
+def proportional_factor(kl: float, length: float) -> float:
+    """Return KL / allowance, between 1 and the ceiling, for a KL in nats per response of this mean length."""
+    return min(max(1.0, kl / max(ALLOWED_KL, ALLOWED_KL_PER_TOKEN * length)), MAX_FACTOR)
+
+
 def next_kl_coef(kl_coef: float, kl: float, num_episodes: int, settings: PpoMethodConfig, length: float = 0.0) -> float:
     """The coefficient after an iteration of num_episodes responses with this KL; unchanged by a fixed controller.
 
     kl: nats per response (summed over tokens, averaged over responses). Adaptive: β (1 + clip(KL/target − 1, ±0.2)
-    n/horizon), arXiv 1909.08593, section 2.2. Proportional: the initial β times KL/allowance, but no less than it.
+    n/horizon), arXiv 1909.08593, section 2.2. Proportional: the initial β times `proportional_factor`.
     length: the responses' mean number of tokens.
     """
     if settings.kl_controller == "fixed":
         return kl_coef
     assert not math.isnan(kl)
     if settings.kl_controller == "proportional":
-        return settings.kl_coef * max(1.0, kl / max(ALLOWED_KL, ALLOWED_KL_PER_TOKEN * length))
+        return settings.kl_coef * proportional_factor(kl, length)
     error = min(max(kl / settings.kl_target - 1, -MAX_KL_ERROR), MAX_KL_ERROR)
     factor = 1 + error * num_episodes / settings.kl_horizon
     assert factor > 0, f"{num_episodes} episodes in one step of a horizon of {settings.kl_horizon}"

@@ -9,6 +9,7 @@ from rlhf_cli import api
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.options.automatic.block import format_block
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.store.manifest import update_manifest
 from tests.releases import read_json, unpack
 from tests.support import ROOT
@@ -27,44 +28,47 @@ def shown(composed):
 def protections(config):
     """Held-out prompts, the statistics of normalization, and the KL coefficient."""
     moments = config.reward.moments if config.reward.normalize else None
-    return config.data.num_held_out, moments, config.algorithm.kl_coef
+    kl_coef = config.algorithm.kl_coef
+    return config.data.num_held_out, moments, "auto" if isinstance(kl_coef, Unset) else kl_coef
 
 
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("ppo", (64, "initial", 0.05)),
-        ("grpo", (64, "initial", 0.04)),
-        ("ppo method=grpo eval.num_prompts=200", (200, "initial", 0.04)),
-        ("raft", (64, None, 0)),
+        ("ppo", (64, "initial", "auto")),
+        ("grpo", (64, "initial", "auto")),
+        ("ppo method=grpo eval.num_prompts=200", (200, "initial", "auto")),
+        ("raft", (64, None, "auto")),
+        ("raft reward.sources=[{type:math}]", (0, None, 0)),
+        ("raft conf=hh_rlhf_llama_7b", (0, None, 0)),
         ("grpo reward.sources=[{type:math},{path:org/rm,weight:0}]", (0, None, 0)),
-        ("grpo reward.sources=[{type:math},{path:org/rm}]", (64, "initial", 0.04)),
-        ("grpo reward.sources=[{type:classifier,path:org/mood,label:happy}]", (64, None, 0.04)),
-        ("grpo reward.sources=[{type:classifier,path:org/mood,label:angry,weight:-1}]", (64, None, 0.04)),
-        (f"ppo {JUDGE}", (64, "initial", 0.05)),
-        (f"grpo {JUDGE}", (64, "initial", 0.04)),
-        (f"raft {JUDGE}", (64, None, 0)),
+        ("grpo reward.sources=[{type:math},{path:org/rm}]", (64, "initial", "auto")),
+        ("grpo reward.sources=[{type:classifier,path:org/mood,label:happy}]", (64, None, "auto")),
+        ("grpo reward.sources=[{type:classifier,path:org/mood,label:angry,weight:-1}]", (64, None, "auto")),
+        (f"ppo {JUDGE}", (64, "initial", "auto")),
+        (f"grpo {JUDGE}", (64, "initial", "auto")),
+        (f"raft {JUDGE}", (64, None, "auto")),
         (f"ppo {JUDGE} ppo.kl_coef=0.05", (64, None, 0.05)),
         (f"grpo {JUDGE} method=dapo", (64, None, 0)),
         ("grpo reward.sources=[{type:math},{type:judge,url:'http://localhost/v1',model:m,weight:0}]", (0, None, 0)),
         ("grpo method=dapo", (64, None, 0)),
-        ("ppo data.validation_split_percentage=0", (0, "initial", 0.05)),
-        ("ppo data.eval_path=other.jsonl", (0, "initial", 0.05)),
-        ("ppo data.num_held_out=0 reward.normalize=false", (0, None, 0.05)),
-        ("ppo reward=sum", (64, None, 0.05)),
-        ("ppo reward.normalize=true", (64, "auto", 0.05)),
+        ("ppo data.validation_split_percentage=0", (0, "initial", "auto")),
+        ("ppo data.eval_path=other.jsonl", (0, "initial", "auto")),
+        ("ppo data.num_held_out=0 reward.normalize=false", (0, None, "auto")),
+        ("ppo reward=sum", (64, None, "auto")),
+        ("ppo reward.normalize=true", (64, "auto", "auto")),
         ("ppo ppo.kl_coef=0.05", (64, None, 0.05)),
         ("grpo grpo.kl_coef=0", (64, None, 0)),
-        ("ppo ppo.kl_controller=adaptive", (64, None, 0.05)),
-        ("grpo reward.sources=[{path:org/rm,weight:0.1}]", (64, None, 0.04)),
-        ("grpo reward.sources=[{path:org/rm,weight:0.1}] ppo.group_std=false", (64, None, 0)),
-        ("ppo reward=hh", (64, None, 0.05)),
-        ("ppo reward.rules=[{pattern:x,action:discard}]", (64, "initial", 0.05)),
-        ("ppo reward.clip=10", (64, None, 0.05)),
-        ("ppo ppo.missing_eos=set:-1", (64, None, 0.05)),
-        ("ppo ppo.overlong_tokens=8", (64, None, 0.05)),
-        ("ppo ppo.critic=runs/ppo/critic", (64, None, 0.05)),
-        ("grpo ppo.advantage=own.py:f", (64, None, 0)),
+        ("ppo ppo.kl_controller=adaptive", (64, None, "auto")),
+        ("grpo reward.sources=[{path:org/rm,weight:0.1}]", (64, None, "auto")),
+        ("grpo reward.sources=[{path:org/rm,weight:0.1}] ppo.group_std=false", (64, None, "auto")),
+        ("ppo reward=hh", (64, None, "auto")),
+        ("ppo reward.rules=[{pattern:x,action:discard}]", (64, "initial", "auto")),
+        ("ppo reward.clip=10", (64, None, "auto")),
+        ("ppo ppo.missing_eos=set:-1", (64, None, "auto")),
+        ("ppo ppo.overlong_tokens=8", (64, None, "auto")),
+        ("ppo ppo.critic=runs/ppo/critic", (64, None, "auto")),
+        ("grpo ppo.advantage=own.py:f", (64, None, "auto")),
     ],
 )
 def test_the_choice(command, expected):
@@ -72,7 +76,6 @@ def test_the_choice(command, expected):
     composed = compose_stage(stage, [*INPUTS, *([] if "sources" in command else [MODEL]), *words])
     assert composed.problems + composed.unmet == []
     assert protections(composed.config) == expected
-    assert ("ppo.kl_coef=0.04 ppo.kl_in=loss ppo.kl_estimator=k3" in shown(composed)) == (expected[2] == 0.04)
 
 
 @pytest.mark.parametrize(
@@ -94,13 +97,16 @@ def test_the_choice(command, expected):
         ("grpo reward.sources=[{type:math}]", "fixed"),
         ("grpo ppo.kl_coef=0.04", "fixed"),
         ("ppo method=dapo", "fixed"),
+        ("raft", "proportional"),
+        ("raft raft.kl_coef=0.1", "fixed"),
+        ("raft reward.sources=[{type:math}]", "fixed"),
     ],
 )
 def test_the_kl_controller(command, expected):
     stage, *words = command.split()
     composed = compose_stage(stage, [*INPUTS, *([] if "sources" in command else [MODEL]), *words])
     assert composed.problems + composed.unmet == []
-    assert composed.config.ppo.kl_controller == expected
+    assert composed.config.algorithm.kl_controller == expected
 
 
 @pytest.mark.parametrize(
@@ -123,7 +129,7 @@ def test_the_kl_controller_of_a_branch(tmp_path, before, now, expected):
 @pytest.mark.parametrize("controller", ["fixed", "proportional"])
 def test_grpo_keeps_its_penalty_with_a_chosen_controller(controller):
     ppo = api.compose("grpo", [*INPUTS, MODEL, f"ppo.kl_controller={controller}"]).ppo
-    assert (ppo.kl_coef, ppo.kl_in, ppo.kl_controller) == (0.04, "loss", controller)
+    assert (ppo.kl_coef, ppo.kl_in, ppo.kl_controller) == (0.05, "reward", controller)
 
 
 def test_a_run_of_an_earlier_release_keeps_its_fixed_coefficient(tmp_path, monkeypatch):
@@ -144,7 +150,7 @@ def test_a_stored_run_on_a_judge_stays_without_a_penalty(tmp_path, monkeypatch):
     unpack("0.10.0", tmp_path)
     monkeypatch.chdir(tmp_path)
     stage, *words = read_json("0.10.0", "commands.json")["grpo_judge"]
-    assert protections(api.compose(stage, [*words, "run_dir=runs/new"]))[1:] == ("initial", 0.04)
+    assert protections(api.compose(stage, [*words, "run_dir=runs/new"]))[1:] == ("initial", "auto")
     for command in words, [*words, "resume=redo"], ["conf=runs/grpo_judge/config.yaml"]:
         config = api.compose(stage, command)
         assert (*protections(config)[1:], config.ppo.kl_controller) == (None, 0, "fixed"), command
@@ -152,8 +158,8 @@ def test_a_stored_run_on_a_judge_stays_without_a_penalty(tmp_path, monkeypatch):
 
 def test_a_coefficient_on_another_scale_than_the_default_is_pointed_out():
     words = [*INPUTS, MODEL, "ppo.kl_coef=0.1", "data.validation_split_percentage=10"]
-    assert "raw scale because of ppo.kl_coef" in shown(compose_stage("ppo", words))
-    assert "ppo.kl_in=loss" in shown(compose_stage("grpo", words))
+    for stage in "ppo", "grpo":
+        assert "raw scale because of ppo.kl_coef" in shown(compose_stage(stage, words))
 
 
 @pytest.mark.parametrize(("before", "now"), [(["ppo.kl_coef=0"], []), ([], ["ppo.kl_coef=0.04"]), ([], [])])
@@ -171,7 +177,7 @@ def test_a_program_gets_the_choice_for_its_edited_config():
 
     config = api.compose("grpo", INPUTS)
     config.reward.sources = [{"path": "org/rm"}]
-    assert edited(config) == (64, "initial", 0.04)
+    assert edited(config) == (64, "initial", "auto")
     config.ppo.kl_coef = 0.0  # the value that it had
     assert edited(config) == (64, None, 0)
 
@@ -182,7 +188,7 @@ def test_a_program_gets_the_choice_for_its_edited_config():
     config = api.compose("grpo", [*INPUTS, MODEL])
     config.reward.clip = 10.0
     config.data.eval_path = "other.jsonl"
-    assert edited(config) == (0, None, 0.04)
+    assert edited(config) == (0, None, "auto")
 
 
 @pytest.mark.parametrize("words", [[], ["ppo.kl_coef=0.1"]])
@@ -200,7 +206,7 @@ def test_a_stored_run_keeps_its_choice(tmp_path, words):
 @pytest.mark.parametrize(
     ("before", "expected"),
     [
-        (["reward.sources=[{type:math}]"], (64, "initial", 0.04)),
+        (["reward.sources=[{type:math}]"], (64, "initial", "auto")),
         (["reward.sources=[{type:math}]", "ppo.kl_coef=0.1"], (64, None, 0.1)),
         ([MODEL, "ppo.kl_coef=0"], (64, None, 0)),
     ],
@@ -240,14 +246,14 @@ def test_a_program_that_redoes_a_run_gets_the_values_of_a_new_one(tmp_path, stag
     assert compose_edited(stage, config, config._composed).fresh().values == compose_stage(stage, words).fresh().values
 
 
-@pytest.mark.parametrize(("stage", "moments", "kl_in"), [("ppo", None, "reward"), ("grpo", "initial", "loss")])
-def test_a_repeated_config_takes_a_coefficient_on_the_scale_that_its_run_has_shown(tmp_path, stage, moments, kl_in):
+@pytest.mark.parametrize("stage", ["ppo", "grpo"])
+def test_a_repeated_config_takes_a_coefficient_on_the_scale_that_its_run_has_shown(tmp_path, stage):
     repeat = f"conf={stored_run(tmp_path, stage, MODEL)}"
     typed = api.compose(stage, [repeat, "ppo.kl_coef=0.2"])
     assigned = api.compose(stage, [repeat])
     assigned.ppo.kl_coef = 0.2
     for config in typed, *(compose_edited(stage, each, each._composed).config for each in (typed, assigned)):
-        assert (*protections(config), config.ppo.kl_in) == (64, moments, 0.2, kl_in)
+        assert (*protections(config), config.ppo.kl_in) == (64, None, 0.2, "reward")
     assert api.compose(stage, [repeat, "ppo.kl_coef=0.2", "reward=normalized"]).reward.normalize
 
 

@@ -99,10 +99,9 @@ def test_a_rule_that_has_changed_since_replaces_no_run(tmp_path, monkeypatch):
 
 
 def test_no_further_rule_reads_an_option_that_may_change():
-    """The manual names the first. The others change `ppo.kl_*` options in config.yaml, which are compared."""
+    """The manual names this one."""
     found = set()
     for stage in STAGES.values():
         neutral = set(neutral_options(stage.config()))
         found |= {(rule.name, key) for rule in rules_of(stage.stage) for key in neutral & {*rule.dependencies}}
-    penalty = {("grpo_penalty", "ppo.kl_samples"), ("kl_controller", "ppo.kl_samples")}
-    assert found == {("batch_size", "train.micro_batch_size"), *penalty}
+    assert found == {("batch_size", "train.micro_batch_size")}

@@ -28,6 +28,7 @@ def invented_facts(changes=None):
         facts.DEVICE_DTYPE: "bf16",
         facts.MEMORY_PLAN: ChosenValues({"deepspeed": "zero2"}, "it fits"),
         facts.TRIALS: Trials(lambda limit: [sample] * 32, 100),
+        facts.REWARD_WIDTH: 4096,
         facts.REWARD_STD: 4.0,
         facts.SOURCE_WEIGHTS: {"model": 1.0, "math": 1.0},
     }
@@ -44,16 +45,18 @@ def resolved(config, changes=None, *phases, **history):
 
 def command_for(rule):
     """The command, and the options beside a reward model and a function, with which a rule's line is shown."""
+    stage = stages_of(rule)[0]
     special = {
         "normalization": ("grpo",),
-        "grpo_penalty": ("grpo",),
+        "grpo_penalty": ("grpo", "reward.sources=[{type:math}]"),
+        "raft_penalty": ("raft", "reward.sources=[{type:math}]"),
         "context_shares": ("grpo",),
-        "kl_controller": ("ppo", "ppo.kl_coef=0.1"),
-        "kl_coef": ("ppo", "ppo.advantage=rloo"),
+        "kl_controller": (stage, f"{stage}.kl_coef=0.1"),
+        "kl_coef": (stage, *["ppo.advantage=rloo"] * (stage == "ppo")),
         "moments": ("raft", "reward.normalize=true"),
         "sequence_limit": ("rm",),
     }
-    return special.get(rule.name, (stages_of(rule)[0],))
+    return special.get(rule.name, (stage,))
 
 
 def rule_id(rule):

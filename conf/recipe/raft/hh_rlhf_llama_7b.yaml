@@ -26,6 +26,7 @@ raft:
   batch_size: 1024
   top_fraction: 0.125
   strategy: local
+  kl_coef: 0.0
   epochs: 4
   train_eos: always
   missing_eos: none

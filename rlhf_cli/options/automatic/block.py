@@ -20,6 +20,8 @@ TUNED_OPTIONS = (
     "ppo.kl_coef",
     "ppo.kl_in",
     "ppo.kl_controller",
+    "raft.kl_coef",
+    "raft.kl_controller",
     "dpo.beta",
     "dpo.sft_coef",
     "data.max_length",

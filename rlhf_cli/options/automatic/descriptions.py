@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rlhf_cli.options.automatic.models import CHAT_TEMPLATE, DTYPE
+from rlhf_cli.options.automatic.penalty import LEARNED_PENALTY
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import StageInfo
 
@@ -12,8 +13,7 @@ COMPOSED_DEFAULTS = {
     "data.num_held_out": dict.fromkeys(("ppo", "grpo", "raft"), "64 with a reward model, 0 with a function"),
     "reward.normalize": dict.fromkeys(("ppo", "grpo"), "true with a reward model, false with a function"),
     "ppo.kl_controller": dict.fromkeys(("ppo", "grpo"), "proportional with a reward model, fixed with a function"),
-    "ppo.kl_in": {"grpo": "loss with a reward model, reward with a function"},
-    "ppo.kl_estimator": {"grpo": "k3 with a reward model, k1 with a function"},
+    "raft.kl_controller": {"raft": "proportional with a reward model, fixed with a function"},
 }
 
 PPO_MOMENTS = (
@@ -22,13 +22,11 @@ PPO_MOMENTS = (
 )
 # By option and command: a sentence in place of the rules' own, where several rules act together or none applies.
 SUMMARIES = {
-    "ppo.kl_coef": {
-        "ppo": "0.05. With a reward model or judge, that is per standard deviation of the first rewards",
-        "grpo": "0.04 in the loss with a learned reward, otherwise 0",
-    },
+    "ppo.kl_coef": {"ppo": f"{LEARNED_PENALTY}; otherwise 0.05", "grpo": f"{LEARNED_PENALTY}; otherwise 0"},
+    "raft.kl_coef": {"raft": f"{LEARNED_PENALTY}; otherwise 0"},
     "reward.moments": {"ppo": PPO_MOMENTS, "grpo": PPO_MOMENTS},
-    "ppo.kl_in": {"ppo": ""},
-    "ppo.kl_estimator": {"ppo": ""},
+    "ppo.kl_in": {"ppo": "", "grpo": ""},
+    "ppo.kl_estimator": {"ppo": "", "grpo": ""},
     "ppo.num_mini_batches": {"grpo": ""},
 }
 

@@ -78,6 +78,11 @@ LACKS_MOMENTS = Fact(
 )
 TEMPLATE = Fact("the model's chat template", (*POLICY, "data.template"), stored_as="template")  # its name
 WIDTH = Fact("the model's hidden size", POLICY, stored_as="hidden_size")
+REWARD_WIDTH = Fact(  # None without such a model
+    "the smallest hidden size of the weighted reward models and classifiers",
+    ("reward.sources",),
+    stored_as="reward_hidden_size",
+)
 CRITIC = Fact("the critic's initial model", (*POLICY, *OTHER_MODELS), stored_as="critic")  # a `CriticStart`
 NUM_ROWS = Fact("the number of training rows", ("data",), stored_as="num_rows")  # with the repeats of a mixture
 LONGEST_ROW = Fact("the longest row", ("data",))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from operator import attrgetter
@@ -145,6 +146,10 @@ class Resolver:
         applied: dict[str, Any] = {}
         for rule in rules_of(self.config.stage, phase):
             applied |= self._apply(rule, self._choose(rule))
+        for rule in rules_of(self.config.stage):
+            if phase is Phase.START and rule.may_start_early:
+                with suppress(NotMeasured):
+                    applied |= self._apply(rule, self._choose(rule))
         return applied
 
     def _measure(self, fact: Fact, supply: Callable[[], Any]) -> Any:

@@ -64,6 +64,7 @@ class AutomaticRule:
             own. Its line then replaces theirs.
         stored_in: The entry of the manifest from which a resumed run takes the values; None if they are chosen again.
         restates: The values are equivalent to what is in effect already, so they are shown but not applied.
+        may_start_early: The rule is applied at the end of `Phase.START` already, if it then needs no measurement.
     """
 
     name: str
@@ -74,6 +75,7 @@ class AutomaticRule:
     choose: Callable[[Inputs], ChosenValues | None]
     stored_in: Literal["derived", "lengths"] | None = "derived"
     restates: bool = False
+    may_start_early: bool = False
 
     @property
     def dependencies(self) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rlhf_cli.options.automatic import lengths, models, optimization, rewards
+from rlhf_cli.options.automatic import lengths, models, optimization, penalty, rewards
 from rlhf_cli.options.automatic.rule import AutomaticRule, Phase
 from rlhf_cli.options.schema import STAGES, PpoConfig, RaftConfig
 
@@ -10,11 +10,12 @@ RULES = (
     # Phase.CONFIG
     rewards.HELD_OUT_PROMPTS,
     rewards.NORMALIZATION,
-    rewards.KL_CONTROLLER,
-    rewards.GRPO_KL,
+    penalty.PPO_CONTROLLER,
+    penalty.RAFT_CONTROLLER,
+    penalty.GRPO_KL,
+    penalty.RAFT_PENALTY,
     optimization.PPO_STEPS,
     # Phase.START
-    rewards.PPO_KL,
     rewards.STATISTICS,
     rewards.WHITENING,
     optimization.DPO_BETA,
@@ -42,7 +43,9 @@ RULES = (
     lengths.missing_eos_rule(PpoConfig),
     lengths.missing_eos_rule(RaftConfig),
     # Phase.REWARD
-    rewards.RAW_KL_COEF,
+    penalty.PPO_KL,
+    penalty.RAFT_KL,
+    penalty.RAW_KL_COEF,
     rewards.WEIGHTS,
 )
 

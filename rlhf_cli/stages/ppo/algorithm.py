@@ -25,6 +25,7 @@ from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.options.schema import PpoConfig
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rollout.builtin.decoder import can_refill
@@ -148,15 +149,19 @@ def train_on_rollout(
     config: PpoConfig, loop: IterationLoop[PpoState], estimator: AdvantageEstimator, updater: Updater, rollout: Rollout
 ) -> None:
     """Estimate advantages, update the models and the state, and log the iteration."""
-    ppo = config.ppo
     state = loop.state
     batch = rollout.batch
     samples = batch.samples
     scores = rollout.scores
 
     # Rewards
-    reward_kl_coef = state.kl_coef if ppo.kl_in == "reward" else 0.0
     loop.run.raise_if_stop_requested()  # the last chance to stop within this iteration
+    is_unmeasured = isinstance(loop.run.config.ppo.kl_coef, Unset)
+    loop.measure_reward_scale(scores)
+    ppo = loop.run.config.ppo
+    if is_unmeasured:
+        state.kl_coef = float(ppo.kl_coef)
+    reward_kl_coef = state.kl_coef if ppo.kl_in == "reward" else 0.0
     loop.note_initial_policy(samples)
     batch.kl_coef = state.kl_coef if ppo.kl_in == "loss" else 0.0
     if ppo.missing_eos.lower() == "ignore":

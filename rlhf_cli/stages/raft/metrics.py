@@ -91,6 +91,7 @@ def sample_metrics(selection: Selection, config: RaftConfig) -> dict[str, float]
         "raft/below_min_reward": ((selection.ranks > 0) & ~selection.is_eligible).double().mean().item(),
         "raft/skipped_prompts": float(config.raft.num_prompts - len(left)),
         **mean_of(selection.kl.tolist()).metrics("raft/kl"),
+        "raft/kl_coef": selection.kl_coef,
         "raft/perplexity": math.exp(min(700.0, -per_token)),
         "raft/unique_1": float(unique_n(tokens, 1)),
         "raft/unique_2": float(unique_n(tokens, 2)),

@@ -6,6 +6,7 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.options.schedule import warmup_steps
 from rlhf_cli.options.schema import RaftConfig
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.training.plan.rl.dry_run import show_plan
 from rlhf_cli.training.plan.supervised import Rows
 from rlhf_cli.training.run.automatic import start_dry_run
@@ -24,7 +25,8 @@ def describe(config: RaftConfig, prompts: PreparedPrompts) -> Rows:
     iterations = settings.num_iterations
     measure = "reward" if config.reward.sources else "the policy's own mean log-probability per token"
     if settings.kl_coef:
-        measure += f" - {settings.kl_coef:g} x log(policy / reference)"
+        coefficient = "raft.kl_coef" if isinstance(settings.kl_coef, Unset) else f"{settings.kl_coef:g}"
+        measure += f" - {coefficient} x log(policy / reference)"
     among = "the responses to each prompt" if settings.strategy == "local" else "all responses of an iteration"
     if settings.soft_temperature is not None:
         selected = f"all, each weighted by softmax(reward / {settings.soft_temperature:g}) among {among}"

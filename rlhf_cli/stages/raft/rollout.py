@@ -20,11 +20,11 @@ from rlhf_cli.distributed.ranks import barrier, broadcast_object, from_main
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import RaftConfig
-from rlhf_cli.reward.shaping import RunningMoments
+from rlhf_cli.reward.shaping import RunningMoments, Scores
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.storage import Row
-from rlhf_cli.stages.raft.selection import OWN, Selection, row_builder, select, selection_of
+from rlhf_cli.stages.raft.selection import OWN, Selection, row_builder, select, stored_measures
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs
 from rlhf_cli.training.rl import scoring
@@ -56,6 +56,10 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
     def in_groups(by_index: Mapping[int, Sample]) -> list[Sample]:
         return [replace(by_index[i], group=i // group_size) for i in range(len(prompts))]
 
+    def kl_coef_for(scores: Scores) -> float:
+        loop.measure_reward_scale(scores)
+        return float(run.config.raft.kl_coef)
+
     if broadcast_object(store.begin() if run.ranks.is_main else None):
         rows = store.generated()
         if not count_data_changes(run) or store.has_same_prompts():
@@ -63,7 +67,9 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             run.say(f"iteration {number}: reusing the {len(rows)} responses in {store.finished}")
             loop.models.rewards.restore_stats(store.reward_stats())
             stored = {i: storage.sample_of(prompts[i], row) for i, row in enumerate(rows)}
-            return selection_of(config, rows, in_groups(stored), moments)._replace(gap=store.engine_gap())
+            by_source, kl, ref_logprobs = stored_measures(rows)
+            selection = select(config, in_groups(stored), by_source, kl, ref_logprobs, moments, kl_coef_for)
+            return selection._replace(gap=store.engine_gap())
         notify("started_over", f"iteration {number}: its prompts are now parsed differently, so it starts again")
         state.tuning = None
         barrier()  # all ranks have read the responses
@@ -88,7 +94,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
         else:
             by_source = _score_by_policy(loop, samples)
     kl, ref_logprobs, gap = _measure(loop, config, samples)
-    selection = select(config, samples, by_source, kl, ref_logprobs, moments)._replace(gap=gap)
+    selection = select(config, samples, by_source, kl, ref_logprobs, moments, kl_coef_for)._replace(gap=gap)
     _store_selection(loop, config, store, selection)
     loop.clock.lap("score")
     return selection

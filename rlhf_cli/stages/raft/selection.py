@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.ops.kl import proportional_factor
 from rlhf_cli.options.schema import RaftConfig, RewardSourceConfig
 from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward.rewards import nan_to_none
@@ -47,6 +49,7 @@ class Selection(NamedTuple):
         is_eligible: True for the ranked responses that reach raft.min_reward, (N,).
         chosen: The indices of the responses that are trained on, ascending; (S,).
         weights: Their weights, (S,); None for equal ones.
+        kl_coef: The coefficient with which they were ranked.
         gap: How far the engine that generated them was from the policy.
     """
 
@@ -58,6 +61,7 @@ class Selection(NamedTuple):
     is_eligible: Tensor
     chosen: Tensor
     weights: Tensor | None
+    kl_coef: float
     gap: EngineGap | None = None
 
 
@@ -68,12 +72,22 @@ def select(
     kl: Tensor,
     ref_logprobs: Tensor,
     moments: RunningMoments = NO_MOMENTS,
+    kl_coef_for: Callable[[Scores], float] | None = None,
 ) -> Selection:
-    """Rank the responses by their scores less the KL penalty, and choose the best eligible ones."""
+    """Rank the responses by their scores less the KL penalty, and choose the best eligible ones.
+
+    Args:
+        kl_coef_for: Replaces raft.kl_coef, given the scores without the penalty.
+    """
     settings = config.raft
     plan = config.scoring._replace(sources=config.reward.sources or [RewardSourceConfig(type="function", name=OWN)])
-    costs = settings.kl_coef * kl if settings.kl_coef else 0.0
-    scores = shape(plan, by_source, [Response.of(sample) for sample in samples], moments, costs=costs)
+    responses = [Response.of(sample) for sample in samples]
+    scores = shape(plan, by_source, responses, moments)
+    kl_coef = kl_coef_for(scores) if kl_coef_for else settings.kl_coef
+    if kl_coef:
+        if settings.kl_controller == "proportional":
+            kl_coef *= proportional_factor(float(kl.mean()), fmean(response.num_tokens for response in responses))
+        scores = shape(plan, by_source, responses, moments, costs=kl_coef * kl)
     is_ranked = (scores.tiers < Tier.DISCARDED) & ~scores.total.isnan()
     is_eligible = is_ranked & ~is_below_minimum(plan, scores, settings.min_reward)
     weights = None
@@ -85,7 +99,8 @@ def select(
         all_weights = torch.cat([(group / settings.soft_temperature).softmax(0) for group in groups])
         chosen = (is_eligible & (all_weights > NEGLIGIBLE)).nonzero().squeeze(1)
         weights = all_weights[chosen]
-    return Selection(samples, scores, kl, ref_logprobs, _ranks(scores, is_ranked), is_eligible, chosen, weights)
+    ranks = _ranks(scores, is_ranked)
+    return Selection(samples, scores, kl, ref_logprobs, ranks, is_eligible, chosen, weights, kl_coef)
 
 
 def _groups(scores: Scores, keep_mask: Tensor) -> Sequence[Tensor]:
@@ -125,7 +140,7 @@ def is_below_minimum(plan: ScorePlan, scores: Scores, min_reward: float | str | 
 def row_builder(selection: Selection, config: RaftConfig, format: ResponseFormat) -> Callable[[int], Row]:
     """Return a function from a response's index to its row of generated.jsonl.
 
-    A row has the inputs of `selection_of`, and says why the response is trained on or not.
+    A row has the inputs of `select`, and says why the response is trained on or not.
     """
     scores = selection.scores
     columns = response_columns(selection)
@@ -167,11 +182,11 @@ def response_columns(selection: Selection) -> dict[str, list[Any]]:
     }
 
 
-def selection_of(config: RaftConfig, rows: Sequence[Row], samples: list[Sample], moments: RunningMoments) -> Selection:
-    """The inverse of `row_builder`. What is selected follows from the rest."""
+def stored_measures(rows: Sequence[Row]) -> tuple[dict[str, Tensor], Tensor, Tensor]:
+    """Return the sources' values, the KL and the reference's log-probability from the rows of `row_builder`."""
 
     def column(name: str) -> Tensor:
         return torch.from_numpy(np.array([row[name] for row in rows], np.float64))  # None becomes NaN
 
     by_source = {name.removeprefix("reward/"): column(name) for name in rows[0] if name.startswith("reward/")}
-    return select(config, samples, by_source, column("kl"), column("ref_logprob"), moments)
+    return by_source, column("kl"), column("ref_logprob")

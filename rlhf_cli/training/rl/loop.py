@@ -23,7 +23,7 @@ from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.reporting.analysis.rollout_log import RolloutLog, group_text
 from rlhf_cli.reporting.analysis.stored import evaluation_files
 from rlhf_cli.reporting.metrics import MetricsLog, PeakFlops, measured_peak_flops, peak_memory_gb
-from rlhf_cli.reward.shaping import RunningMoments, Scores
+from rlhf_cli.reward.shaping import NO_MOMENTS, Scores
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import Job, JobFailed
 from rlhf_cli.training.plan.fit import check_on_all_ranks
@@ -212,7 +212,6 @@ class IterationLoop(Generic[StateT]):
         state.steps += steps
         state.episodes += len(samples)
         state.tokens += num_tokens
-        self._resolve_reward_scale()
         clock = self.clock
         clock.lap("other")
         state.seconds += clock.total
@@ -224,10 +223,11 @@ class IterationLoop(Generic[StateT]):
             **episode_metrics(samples),
         }
 
-    def _resolve_reward_scale(self) -> None:
-        """Show the values that depend on the first rewards, as soon as these have given a scale."""
-        moments = RunningMoments(**self.state.moments or {})
-        if self._has_reward_scale or (self.config.scoring.is_running and not moments.gives_scale):
+    def measure_reward_scale(self, scores: Scores) -> None:
+        """Put the values that depend on the first rewards into `run.config`, as soon as these have given a scale."""
+        is_running = self.config.scoring.is_running
+        moments = scores.moments if is_running else NO_MOMENTS.updated(scores.total)
+        if self._has_reward_scale or not (moments.gives_scale if is_running else moments.has_spread):
             return
         self._has_reward_scale = True
         self.run.resolve(Phase.REWARD, {REWARD_STD: lambda: moments.std, SOURCE_WEIGHTS: self.models.source_weights})

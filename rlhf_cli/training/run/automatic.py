@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.architecture import context_length
+from rlhf_cli.models.architecture import context_length, hidden_size
 from rlhf_cli.models.load import read_config
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.block import format_block
 from rlhf_cli.options.automatic.composed import Chosen, PlannedCommand, planned_command
-from rlhf_cli.options.automatic.facts import CONTEXT, LACKS_MOMENTS
+from rlhf_cli.options.automatic.facts import CONTEXT, LACKS_MOMENTS, REWARD_WIDTH
 from rlhf_cli.options.automatic.lengths import RESPONSE, SEQUENCE
 from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import Facts, Phase
@@ -85,7 +85,11 @@ def with_all_rewards(config: Any) -> Any:
 
 
 def start_facts(config: Any) -> Facts:
-    return {CONTEXT: partial(_shortest_context, config), LACKS_MOMENTS: partial(_lacks_moments, config)}
+    return {
+        CONTEXT: partial(_shortest_context, config),
+        LACKS_MOMENTS: partial(_lacks_moments, config),
+        REWARD_WIDTH: partial(_reward_width, config),
+    }
 
 
 def check_given_length(config: Any) -> None:
@@ -102,6 +106,15 @@ def _lacks_moments(config: schema.RlConfig) -> bool:
     info = inspect_model(source, f"reward.sources[{config.reward.sources.index(source)}]", normalize=False)
     stored = info.found.info or stored_moments(vars(info.architecture))
     return stored.get("mean") is None and not stored.get("by_label")
+
+
+def _reward_width(config: schema.RlConfig) -> int | None:
+    widths = (
+        hidden_size(inspect_model(source, f"reward.sources[{number}]", normalize=False).architecture)
+        for number, source in enumerate(config.reward.sources)
+        if source.is_model and source.weight
+    )
+    return min(widths, default=None)
 
 
 def _shortest_context(config: Any) -> int:

@@ -32,7 +32,7 @@ each_run_rule = pytest.mark.parametrize("rule", [r for r in RULES if r.phase is 
 
 @cache
 def composed_for(stage, *words):
-    return compose_stage(stage, [*words, *([SOURCES] if stage in ("ppo", "grpo", "raft") else [])])
+    return compose_stage(stage, [*([SOURCES] if stage in ("ppo", "grpo", "raft") else []), *words])
 
 
 def run_for(rule, **history):

@@ -11,7 +11,8 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.switches import LAST_LAYERS
 from rlhf_cli.options.automatic import facts
 from rlhf_cli.options.automatic.models import CriticStart
-from rlhf_cli.options.automatic.rewards import CONTROLLER, ESTIMATOR, KL_COEF, KL_IN, NORMALIZED
+from rlhf_cli.options.automatic.penalty import ESTIMATOR, KL_IN
+from rlhf_cli.options.automatic.rewards import CONTROLLER, KL_COEF, NORMALIZED
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from tests.support.automatic import resolved
@@ -19,7 +20,7 @@ from tests.support.automatic import resolved
 MODEL = "reward.sources=[{path:org/rm}]"
 FACTS = {facts.WIDTH: 2048, facts.CRITIC: CriticStart(1024, ""), facts.NUM_ROWS: 500}
 # A typed ppo.kl_coef is fixed and on the reward's raw scale, unlike `auto`. These options act together with it.
-KL_PENALTY = {*NORMALIZED, KL_COEF, KL_IN, ESTIMATOR, CONTROLLER}
+KL_PENALTY = {*NORMALIZED, KL_COEF, KL_IN, ESTIMATOR, CONTROLLER, "raft.kl_coef", "raft.kl_controller"}
 # Commands that take other branches of the rules than a bare one.
 VARIANTS = [
     f"ppo {MODEL}",

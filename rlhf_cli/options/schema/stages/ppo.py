@@ -44,7 +44,7 @@ from rlhf_cli.options.schema.stages.rl import (
     RlTrainConfig,
     SelectionPlan,
 )
-from rlhf_cli.options.schema.stages.rl_maximizing import RewardMaximizingConfig, RlMethodConfig
+from rlhf_cli.options.schema.stages.rl_maximizing import PROPORTIONAL_HELP, RewardMaximizingConfig, RlMethodConfig
 
 LAG_CAP = 2.0
 GROUP_ESTIMATORS = ("rloo", "grpo")
@@ -84,8 +84,7 @@ class PpoMethodConfig(RlMethodConfig):
     )
     kl_controller: Literal["fixed", "proportional", "adaptive"] = opt(
         "fixed",
-        "proportional: multiply kl_coef by KL / allowance while the KL exceeds an allowance of 6 nats per response, or"
-        " 0.25 per token if that is more; adaptive: adjust kl_coef to reach kl_target (arXiv 1909.08593, section 2.2)",
+        f"{PROPORTIONAL_HELP}; adaptive: adjust kl_coef to reach kl_target (arXiv 1909.08593, section 2.2)",
     )
     kl_target: float = opt(6.0, "adaptive controller: target KL in nats per response", gt=0)
     kl_horizon: int = opt(
@@ -434,11 +433,7 @@ class PpoConfig(RewardMaximizingConfig):
 
     @property
     def stronger_penalty(self) -> str:
-        """A typed coefficient is fixed, so raising it alone may weaken the default penalty."""
-        if self.has_learned_reward and not self.ppo.ref and self.ppo.kl_controller != "adaptive":
-            form = f" ppo.kl_in=loss ppo.kl_estimator={self.ppo.kl_estimator}" if self.ppo.kl_in == "loss" else ""
-            return f"raise ppo.kl_coef with{form} ppo.kl_controller=proportional"
-        return super().stronger_penalty
+        return "raise ppo.kl_coef" if self.ppo.kl_controller == "adaptive" else super().stronger_penalty
 
     @property
     def larger_groups(self) -> str | None:

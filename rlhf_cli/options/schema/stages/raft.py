@@ -11,7 +11,7 @@ from rlhf_cli.options.schema.sections import OptimConfig
 from rlhf_cli.options.schema.stages.base import BatchPlan
 from rlhf_cli.options.schema.stages.info import INPUT_OPTIONS, RL_OPTIONS, RL_PANELS, Panel, StageInfo, When
 from rlhf_cli.options.schema.stages.rl import UNSCORED, IterationPlan, ModelPlan, RlTrainConfig, SelectionPlan
-from rlhf_cli.options.schema.stages.rl_maximizing import RewardMaximizingConfig, RlMethodConfig
+from rlhf_cli.options.schema.stages.rl_maximizing import PROPORTIONAL_HELP, RewardMaximizingConfig, RlMethodConfig
 
 WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number: 0.142857 is meant as 1/7
 
@@ -36,7 +36,10 @@ class RaftMethodConfig(RlMethodConfig):
         "local: generate K responses to each prompt and keep its best ones; top: generate one"
         " response to each of K x batch_size prompts and keep the best batch_size overall",
     )
-    kl_coef: float = opt(0.0, "rank by reward - kl_coef x log(policy / reference) of the response", ge=0)
+    kl_coef: FloatOrAuto = opt(
+        UnsetFloat(0.05), "rank by reward - kl_coef x log(policy / reference) of the response", ge=0
+    )
+    kl_controller: Literal["fixed", "proportional"] = opt("fixed", PROPORTIONAL_HELP)
     soft_temperature: float | None = opt(
         None,
         "train on all responses, weighted by softmax(reward / soft_temperature) within each prompt (local) or over"

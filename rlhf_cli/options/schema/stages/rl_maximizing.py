@@ -10,6 +10,11 @@ from rlhf_cli.options.schema.options import Options, opt, section, unread
 from rlhf_cli.options.schema.reward import ScorePlan, source_names
 from rlhf_cli.options.schema.stages.rl import ModelPlan, RlConfig
 
+PROPORTIONAL_HELP = (
+    "proportional: multiply kl_coef by KL / allowance, but at most by 4, while the KL exceeds an allowance of 6 nats"
+    " per response, or 0.25 per token if that is more"
+)
+
 
 @dataclass
 class RlMethodConfig(Options):
@@ -69,6 +74,12 @@ class RewardMaximizingConfig(RlConfig):
     @property
     def kl_biases(self) -> list[str]:
         return self.generation.filters
+
+    @property
+    def stronger_penalty(self) -> str:
+        """A typed coefficient is fixed, so raising it alone may weaken the default penalty."""
+        has_controller = self.has_learned_reward and not self.algorithm.ref
+        return super().stronger_penalty + (f" with {self.stage}.kl_controller=proportional" if has_controller else "")
 
     @property
     def selected_measure(self) -> str | None:
