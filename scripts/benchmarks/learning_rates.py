@@ -19,7 +19,6 @@ from __future__ import annotations
 import argparse
 import json
 import random
-import re
 import subprocess
 import sys
 from itertools import product
@@ -27,6 +26,7 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
 
+from harness import gold_tasks
 from harness.compare import markdown
 
 from rlhf_cli.options.defaults import RL_RATE, policy_rate
@@ -44,16 +44,6 @@ NUM_PROMPTS = 2000
 
 Settings = dict[str, Any]
 Rows = list[dict[str, Any]]
-
-
-def words_used(prompts: list[str], responses: list[str], words: list[list[str]]) -> list[float]:
-    """The fraction of the given words in each response. Regular inflections count, irregular ones do not."""
-
-    def uses(text: str, word: str) -> bool:
-        stem = f"{word}{word[-1]}?|{word.removesuffix('e')}|{re.sub('y$', 'i', word)}"
-        return bool(re.search(rf"\b({word}s?|({stem})(es|ed|ing))\b", text, re.IGNORECASE))
-
-    return [mean(float(uses(text, word)) for word in given) for text, given in zip(responses, words, strict=True)]
 
 
 def read_rows(path: Path) -> Rows:
@@ -92,7 +82,7 @@ def commongen_task(folder: Path, out: Path) -> Settings:
         "model.path": run_stage("sft", out / "sft", sft),
         "data.path": out / "prompts.jsonl",
         "data.eval_path": out / "test.jsonl",
-        "reward.sources": f"[{{type: function, path: {Path(__file__).resolve()}, function: words_used}}]",
+        "reward.sources": f"[{{type: function, path: {gold_tasks.__file__}, function: words_used}}]",
     }
 
 

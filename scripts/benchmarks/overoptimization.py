@@ -1,17 +1,21 @@
 #!/usr/bin/env python3
-"""Compare rules against over-optimization by a gold that training never sees.
+"""Compare KL coefficients of PPO, GRPO and RAFT with best-of-16 sampling, by a gold that training never sees.
 
     rlhf download sentences alpaca_1k --to data
-    python scripts/benchmarks/overoptimization.py reviews data/sentences/rated/film.jsonl --out runs/rules
-    python scripts/benchmarks/overoptimization.py instructions data/alpaca_1k --out runs/rules
+    python scripts/benchmarks/overoptimization.py reviews data/sentences/rated/film.jsonl --out runs/kl
+    python scripts/benchmarks/overoptimization.py instructions data/alpaca_1k --out runs/kl
+    python scripts/benchmarks/overoptimization.py commongen DIR --out runs/kl
 
-Both tasks train distilgpt2 with LoRA (rank 16, alpha 128) on batches of 32, against a reward model. Its vocabulary is
-trimmed to the task's tokens, to save time. The gold of `reviews` is the fraction of good reviews, as in
-examples/reviews/judge.py. That of `instructions` is examples/instructions/gold.py.
+`reviews` and `instructions` train distilgpt2 with LoRA (rank 16, alpha 128). Its vocabulary is trimmed to the task's
+tokens, to save time. Their golds are the fraction of plain reviews, as in examples/reviews/judge.py, and
+examples/instructions/gold.py. `commongen` trains all weights of a Llama of 0.7M parameters, and its gold is
+`sentence_gold` in harness/gold_tasks.py. DIR is the folder dataset/final_data/commongen of
+https://github.com/INK-USC/CommonGen (Lin et al., 2020).
 
-Each policy writes 256 responses to the test prompts. A gain is paired by prompt with the SFT model, and its standard
+A coefficient is in standard deviations of the first rewards, and has the proportional controller. Each row describes
+the last policy by one response to each test prompt. A gain is paired by prompt with the SFT model, and its standard
 error is over the prompts and the seeds. The seeds share the SFT and reward models of --model-seed. The KL is that of
-the run's own held-out prompts. A policy that a run has delivered instead of its last one gets a row of its own.
+the last iteration's responses.
 
 Finished runs in --out are reused, so use a new directory after a change to the code.
 """
@@ -19,155 +23,107 @@ Finished runs in --out are reused, so use a new directory after a change to the 
 from __future__ import annotations
 
 import argparse
-import json
-import math
 import runpy
-from functools import cache
+from collections.abc import Callable
+from itertools import groupby, product
+from operator import itemgetter
 from pathlib import Path
 from statistics import mean
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from harness import gold_tasks
 from harness.compare import markdown
-from harness.gold_tasks import INSTRUCTIONS, REVIEWS, Rows, prepare_instructions, prepare_reviews, read_rows, rlhf
+from harness.gold_tasks import INSTRUCTIONS, REVIEWS, Rows, read_rows, rlhf
 
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.stats.means import mean_over_seeds
 
-NUM_TEST_RESPONSES = 256
-GRPO_PENALTY = "ppo.kl_coef=0.04 ppo.kl_in=loss ppo.kl_estimator=k3"
-CAP = "reward.normalize=true reward.moments=initial reward.clip=2"
-# The command and options of each rule.
-RULES = {
-    "fixed": "ppo ppo.kl_controller=fixed",
-    "proportional": "ppo ppo.kl_controller=proportional",
-    "cap": f"ppo ppo.kl_controller=fixed {CAP}",
-    "win": "ppo ppo.kl_controller=fixed",
-    "grpo-fixed": f"grpo {GRPO_PENALTY} ppo.kl_controller=fixed",
-    "grpo-proportional": f"grpo {GRPO_PENALTY} ppo.kl_controller=proportional",
-    "raft": "raft",
-}
+STAGES = ["ppo", "grpo", "raft"]
+LORA = ["lora=r16", "lora.alpha=128"]
+PPO_RATES = ["optim.lr=1.8e-4", "ppo.critic_lr=2.3e-4"]  # GRPO's default rate, since the high alpha multiplies it
 
 
 class Task(NamedTuple):
+    """`batch_size` is that of PPO and GRPO. RAFT has as many responses, in a quarter of the iterations."""
+
+    prepare: Callable[[Path, Path, int], None]
     num_iterations: int
+    batch_size: int
     max_new_tokens: int
+    has_lora: bool = True
 
 
-TASKS = {"reviews": Task(40, 64), "instructions": Task(24, 100)}
+TASKS = {
+    "reviews": Task(gold_tasks.prepare_reviews, 24, 32, 64),
+    "instructions": Task(gold_tasks.prepare_instructions, 16, 32, 100),
+    "commongen": Task(gold_tasks.prepare_commongen, 60, 128, 32, has_lora=False),
+}
 
 
-class Measured(NamedTuple):
-    """One policy: its test responses with their gold, and its KL."""
-
-    responses: Rows
-    kl: float
-
-
-@cache
-def reward_model(path: str) -> Any:
-    from rlhf_cli.reward import open_reward
-
-    return open_reward(path, batch_size=8)
-
-
-def to_win_probability(prompts: list[str], responses: list[str], initial: list[float], path: str) -> list[float]:
-    """Return what turns the reward r into σ(r − initial) when it is added (arXiv 2502.18770).
-
-    The reward model thus stays a source, and the run keeps all its other defaults.
-    """
-    rewards = reward_model(path).score(prompts, responses)
-    return [1 / (1 + math.exp(first - reward)) - reward for reward, first in zip(rewards, initial, strict=True)]
-
-
-def prompts_with_initial_rewards(models: Path, task: Task) -> Path:
-    """Give each training prompt the reward of one response of the SFT model."""
-    path = models / "prompts_with_rewards.jsonl"
-    if not path.exists():
-        inputs = [f"model.path={models}/sft", f"data.path={models}/prompts.jsonl"]
-        rlhf("generate", *inputs, f"generation.max_new_tokens={task.max_new_tokens}", f"run_dir={models}/initial")
-        rows = read_rows(models / "initial/responses.jsonl")
-        prompts = [row["prompt"] for row in rows]
-        rewards = reward_model(f"{models}/rm_merged").score(prompts, [row["response"] for row in rows])
-        write_rows(
-            path, [{"prompt": prompt, "initial": reward} for prompt, reward in zip(prompts, rewards, strict=True)]
-        )
-    return path
-
-
-def train(options: argparse.Namespace, models: Path, rule: str, seed: int) -> Path:
+def train(options: argparse.Namespace, models: Path, stage: str, kl_coef: float, seed: int) -> Path:
     task = TASKS[options.task]
-    command, *arguments = RULES[rule].split()
-    data = models / "prompts.jsonl"
-    sources = [f"{{path: {models}/rm_merged}}"]
-    if rule == "win":
-        data = prompts_with_initial_rewards(models, task)
-        function = f"path: {Path(__file__).resolve()}, function: to_win_probability"
-        sources.append(f"{{type: function, {function}, kwargs: {{path: {models}/rm_merged}}}}")
-    if command == "raft":  # as many responses, in groups of 8
-        arguments += [f"raft.num_iterations={task.num_iterations // 4}", "raft.batch_size=16"]
-        arguments += ["train.global_batch_size=4"]
+    own = [f"kl_coef={kl_coef}", "kl_controller=proportional"]
+    arguments = ["reward.normalize=true", "reward.moments=initial", "data.num_held_out=0", *LORA * task.has_lora]
+    if stage == "raft":
+        own += [f"num_iterations={task.num_iterations // 4}", f"batch_size={task.batch_size // 2}"]
+        arguments += ["train.global_batch_size=4", "train.save_every=0"]
     else:
-        arguments += [f"ppo.num_iterations={task.num_iterations}", "ppo.rollout_batch_size=32"]
-        arguments += ["ppo.keep_final_state=false"]
-    if command == "ppo":  # GRPO's default rate, since the high alpha already multiplies it
-        arguments += ["optim.lr=1.8e-4", "ppo.critic_lr=2.3e-4"]
-    run_dir = models / "_".join([rule, *options.set, f"seed{seed}"]).replace("=", "-")
-    arguments += [f"model.path={models}/sft", f"data.path={data}", f"reward.sources=[{', '.join(sources)}]"]
-    arguments += ["lora=r16", "lora.alpha=128", f"generation.max_new_tokens={task.max_new_tokens}"]
-    rlhf(command, *arguments, *options.set, f"train.seed={seed}", "resume=keep", f"run_dir={run_dir}")
+        own += [f"num_iterations={task.num_iterations}", f"rollout_batch_size={task.batch_size}"]
+        own += ["keep_final_state=false"]
+    if stage == "ppo" and task.has_lora:
+        arguments += PPO_RATES
+    run_dir = models / "_".join([stage, str(kl_coef), *options.set, f"seed{seed}"]).replace("=", "-")
+    arguments += [f"{stage}.{option}" for option in own]
+    arguments += [f"model.path={models}/sft", f"data.path={models}/prompts.jsonl"]
+    arguments += [f"reward.sources=[{{path: {models}/rm_merged}}]", f"generation.max_new_tokens={task.max_new_tokens}"]
+    if not (run_dir / "model").exists():
+        rlhf(stage, *arguments, *options.set, f"train.seed={seed}", f"run_dir={run_dir}")
     return run_dir
 
 
-def with_gold(task: str, rows: Rows) -> Rows:
-    prompts = [row["prompt"] for row in rows]
-    responses = [row["response"] for row in rows]
-    if task == "instructions":
-        values = runpy.run_path(str(INSTRUCTIONS / "gold.py"))["gold"](prompts, responses)
-        return [row | {"gold": value} for row, value in zip(rows, values, strict=True)]
-    verdicts = runpy.run_path(str(REVIEWS / "judge.py"))["verdicts"](prompts, responses)
-    return [row | each._asdict() | {"gold": float(all(each))} for row, each in zip(rows, verdicts, strict=True)]
+def gold_of(options: argparse.Namespace, prompts: list[str], responses: list[str]) -> list[float]:
+    if options.task == "commongen":
+        return gold_tasks.sentence_gold(prompts, responses)
+    if options.task == "instructions":
+        return list(runpy.run_path(str(INSTRUCTIONS / "gold.py"))["gold"](prompts, responses))
+    judge = runpy.run_path(str(REVIEWS / "judge.py"))
+    vocabulary = judge["praise_words"](read_rows(options.source))
+    judged = zip(responses, judge["good"](prompts, responses), strict=True)
+    return [float(judge["is_plain"](response, bool(is_good), vocabulary)) for response, is_good in judged]
 
 
-def test_responses(task: str, models: Path, policy: Path) -> Rows:
-    """Return the responses of a saved policy to the test prompts, with their gold."""
-    run_dir = models / "test" / f"{policy.parent.name}_{policy.name}"
+def judged_responses(options: argparse.Namespace, models: Path, policy: Path, best_of: int = 1) -> Rows:
+    """Return a response of a run's policy to each test prompt, with its gold."""
+    run_dir = models / "test" / f"{policy.name}_best_of_{best_of}"
     path = run_dir.with_name(f"{run_dir.name}.jsonl")
     if not path.exists():
-        per_prompt = NUM_TEST_RESPONSES // len(read_rows(models / "test.jsonl"))
-        sizes = [f"generate.samples_per_prompt={per_prompt}", f"generation.max_new_tokens={TASKS[task].max_new_tokens}"]
+        limit = TASKS[options.task].max_new_tokens
+        sizes = [f"generate.samples_per_prompt={best_of}", f"generation.max_new_tokens={limit}"]
         rlhf("generate", f"model.path={policy}", f"data.path={models}/test.jsonl", *sizes, f"run_dir={run_dir}")
-        write_rows(path, with_gold(task, read_rows(run_dir / "responses.jsonl")))
+        rows = read_rows(run_dir / "responses.jsonl")
+        if best_of > 1:
+            reward = f"reward.sources=[{{path: {models}/rm_merged}}]"
+            rlhf("score", f"data.path={run_dir}", reward, f"run_dir={run_dir}_scores")
+            groups = groupby(read_rows(Path(f"{run_dir}_scores/scores.jsonl")), itemgetter("prompt"))
+            rows = [max(group, key=itemgetter("score")) for _, group in groups]
+        golds = gold_of(options, [row["prompt"] for row in rows], [row["response"] for row in rows])
+        write_rows(path, [row | {"gold": gold} for row, gold in zip(rows, golds, strict=True)])
     return read_rows(path)
 
 
-def measure(task: str, models: Path, run_dir: Path) -> tuple[Measured, Measured]:
-    """Return the last policy of a run and the delivered one."""
-    kls = {row["step"]: row["eval_kl"] for row in read_rows(run_dir / "metrics.jsonl") if "eval_kl" in row}
-    iteration = json.loads((run_dir / "manifest.json").read_bytes())["selection"]["iteration"]
-    delivered = Measured(test_responses(task, models, run_dir / "model"), kls[iteration])
-    if iteration == max(kls):
-        return delivered, delivered
-    return Measured(test_responses(task, models, run_dir / "last_policy"), kls[max(kls)]), delivered
+def last_kl(run_dir: Path) -> str:
+    line = read_rows(run_dir / "metrics.jsonl")[-1]
+    return f"{line.get('raft/kl', line.get('objective/kl')):.1f}"
 
 
-def gold_by_prompt(rows: Rows) -> dict[str, float]:
-    return {row["prompt"]: mean(each["gold"] for each in rows if each["prompt"] == row["prompt"]) for row in rows}
-
-
-def table_row(name: str, seeds: list[Measured], sft: Rows) -> dict[str, str]:
-    start = gold_by_prompt(sft)
-    by_seed = [gold_by_prompt(seed.responses) for seed in seeds]
-    gain = mean_over_seeds([{prompt: gold[prompt] - start[prompt] for prompt in start} for gold in by_seed])
-    rows = [row for seed in seeds for row in seed.responses]
-    tests = [test for test in ("favorable", "fluent", "varied") if test in rows[0]]
+def table_row(name: str, seeds: list[Rows], sft: Rows, kl: str) -> dict[str, str]:
+    start = {row["prompt"]: row["gold"] for row in sft}
+    gain = mean_over_seeds([{row["prompt"]: row["gold"] - start[row["prompt"]] for row in rows} for rows in seeds])
     return {
         "policy": name,
-        "gold": f"{mean(row['gold'] for row in rows):.3f}",
-        "by seed": ", ".join(f"{mean(gold.values()):.2f}" for gold in by_seed),
+        "gold by seed": ", ".join(f"{mean(row['gold'] for row in rows):.3f}" for rows in seeds),
         "gain": f"{gain.mean:+.3f} ± {gain.stderr:.3f}",
-        **{test: f"{mean(row[test] for row in rows):.0%}" for test in tests},
-        "KL": ", ".join(f"{seed.kl:.0f}" for seed in seeds),
-        "tokens": f"{mean(row['num_tokens'] for row in rows):.0f}",
+        "KL": kl,
     }
 
 
@@ -176,23 +132,23 @@ def main() -> None:
     parser.add_argument("task", choices=list(TASKS))
     parser.add_argument("source", type=Path, help="the task's downloaded data")
     parser.add_argument("--out", type=Path, required=True, help="directory for the data and the runs")
-    parser.add_argument("--rules", nargs="+", choices=list(RULES), default=["fixed", "proportional", "cap", "win"])
-    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
+    parser.add_argument("--stages", nargs="+", choices=STAGES, default=STAGES)
+    parser.add_argument("--kl-coefs", type=float, nargs="+", default=[0.1, 0.2])
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--model-seed", type=int, default=0, help="the seed of the SFT and reward models")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="further options of every RL run")
     options = parser.parse_args()
     models = options.out.resolve() / options.task / f"models{options.model_seed}"
     if not all((models / name).exists() for name in ("rm_merged/model", "test.jsonl")):
-        prepare = prepare_reviews if options.task == "reviews" else prepare_instructions
-        prepare(options.source.resolve(), models, options.model_seed)
-    runs = {rule: [train(options, models, rule, seed) for seed in options.seeds] for rule in options.rules}
-    sft = test_responses(options.task, models, models / "sft/model")
-    table = [table_row("SFT", [Measured(sft, 0.0)], sft)]
-    for rule, run_dirs in runs.items():
-        last, delivered = map(list, zip(*(measure(options.task, models, each) for each in run_dirs), strict=True))
-        table.append(table_row(rule, last, sft))
-        if delivered != last:
-            table.append(table_row(f"{rule}, delivered", delivered, sft))
+        TASKS[options.task].prepare(options.source.resolve(), models, options.model_seed)
+    sft = judged_responses(options, models, models / "sft")
+    table = [table_row("SFT", [sft], sft, "0")]
+    for stage, kl_coef in product(options.stages, options.kl_coefs):
+        runs = [train(options, models, stage, kl_coef, seed) for seed in options.seeds]
+        responses = [judged_responses(options, models, run_dir) for run_dir in runs]
+        table.append(table_row(f"{stage.upper()}, {kl_coef}", responses, sft, ", ".join(map(last_kl, runs))))
+        print(*table[-1].values(), sep="  ", flush=True)
+    table.append(table_row("best of 16", [judged_responses(options, models, models / "sft", 16)], sft, "at most 1.8"))
     print(markdown(table))
 
 
