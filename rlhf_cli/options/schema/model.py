@@ -144,8 +144,8 @@ class LoadedModelConfig(ReadModelConfig):
     )
     untrained_tokens: Literal["train", "warn"] = opt(
         "train",
-        "special tokens that a policy's frozen head cannot tell from others: train their rows (sft, dpo; RL stages"
-        " warn), or only warn",
+        "special tokens that a policy's frozen head cannot tell from others: train their rows (sft, dpo; an RL stage"
+        " fails if no end token is left), or only warn",
         before="warn",
     )
     router_aux_loss_coef: float | None = opt(

@@ -61,7 +61,7 @@ from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, rl_inputs, show_inp
 from rlhf_cli.training.run.model.end_tokens import find_end_tokens
 from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.training.run.model.start import Start, find_start, load_base, load_reference, make_trainable
-from rlhf_cli.training.run.model.untrained_tokens import warn_of_untrained_tokens
+from rlhf_cli.training.run.model.untrained_tokens import check_untrained_tokens
 from rlhf_cli.training.run.model.writer import ModelWriter
 from rlhf_cli.training.run.revisions import pinned
 from rlhf_cli.training.run.saving.contents import (
@@ -284,7 +284,7 @@ class Models:
         if config.lora.enabled:
             self._base = shared_copy(model)
         trained = make_trainable(model, config, start, self.run.say, num_tokens)
-        warn_of_untrained_tokens(trained, config, self.bundle, self.ends.policy)
+        check_untrained_tokens(trained, config, self.bundle, self.ends.policy)
         prepare_expert_adapters(trained, self.run)  # before the snapshot, so that the reference rounds alike
         self._initial_policy = self._base
         if config.lora.enabled and self._start.adapter is not None:

@@ -167,8 +167,11 @@ def test_dpo_compares_with_the_unchanged_model(tied):
     assert changed_rows(tied, policy.merge_and_unload()) == [[tied.tokenizer.eos_token_id]] * 2
 
 
-def test_rl_warns_on_the_base_and_trains_the_rows_of_an_adapter(tied):
-    assert f"warning: the model cannot tell {tied.tokenizer.eos_token}" in output(tied.run("rl", "grpo", *LORA))
+def test_rl_rejects_a_base_that_cannot_end_and_trains_the_rows_of_an_adapter(tied):
+    assert "model.untrained_tokens=warn" in tied.start("rl_rejected", "grpo", *LORA, refused=True)
+    for name, option in [("rl", "model.untrained_tokens=warn"), ("rl_stop", "generation.stop=['!?']")]:
+        shown = output(tied.run(name, "grpo", *LORA, option))
+        assert f"warning: the model cannot tell {tied.tokenizer.eos_token}" in shown
     first = tied.run("lora", "sft", *LORA)
     second = tied.run("rl_continued", "ppo", *LORA, f"model.path={first}")
     assert "cannot tell" not in output(second)

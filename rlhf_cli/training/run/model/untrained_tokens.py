@@ -21,6 +21,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.distributed.engine import gathered
 from rlhf_cli.distributed.ranks import broadcast_object, from_main
+from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import head, plain_model
 from rlhf_cli.models.lora.rows import can_add_rows, declare_rows
 from rlhf_cli.models.token_rows import ROWS, can_replace_rows, replace_rows, replaced_ids
@@ -76,7 +77,7 @@ def train_untrained_tokens(
     run: Run,
     resumes: bool,
 ) -> None:
-    """Make the rows of the data's untrained tokens trainable if the head is frozen, or warn. All ranks call it.
+    """Make the rows of the data's untrained tokens trainable if the head is frozen. All ranks call it.
 
     Args:
         model: The result of `make_trainable`.
@@ -96,7 +97,7 @@ def train_untrained_tokens(
             return
         ids = _find_untrained(layers, rows, tokenizer)
     if ids and (remedy := _remedy_if_untrainable(model, layers, config)):
-        _warn(ids, tokenizer, remedy)
+        _report(ids, tokenizer, remedy, rejects=config.model.untrained_tokens == "train")
         ids = []
     if ids:
         for group in _group_by_weight(layers):
@@ -141,7 +142,7 @@ def _group_by_weight(layers: list[Any]) -> list[list[Any]]:
     return [layers] if is_tied else [[layer] for layer in layers]
 
 
-def warn_of_untrained_tokens(
+def check_untrained_tokens(
     model: nn.Module, config: RlConfig, bundle: TokenizerBundle, end_ids: Sequence[int] = ()
 ) -> None:
     """Warn if an RL policy's frozen head cannot tell apart the tokens that structure a response. All ranks call it.
@@ -150,6 +151,9 @@ def warn_of_untrained_tokens(
 
     Args:
         end_ids: End tokens that count as one outcome, so that the policy needs only one of them.
+
+    Raises:
+        ModelError: It can generate no token that ends a response.
     """
     if not _is_frozen(head(model)):
         return
@@ -157,7 +161,26 @@ def warn_of_untrained_tokens(
     if not set(end_ids) <= set(ids):
         ids = [token for token in ids if token not in end_ids]
     if ids:
-        _warn(ids, bundle.tokenizer, "Run `rlhf sft` first, which trains their rows")
+        rejects = config.model.untrained_tokens == "train" and not _can_end(model, config, bundle)
+        _report(ids, bundle.tokenizer, "Run `rlhf sft` first, which trains their rows", rejects)
+
+
+def _can_end(model: nn.Module, config: RlConfig, bundle: TokenizerBundle) -> bool:
+    """Whether a response can end as intended: at a trained token, a stop string or a sampled length."""
+    added = bundle.tokenizer.get_added_vocab()
+    stops = [*config.generation.stop, *_stops(bundle)]
+    if config.generation.length_sampler or any(text not in added for text in stops):
+        return True
+    declared = plain_model(model).generation_config.eos_token_id
+    ends = {bundle.tokenizer.eos_token_id, *(declared if isinstance(declared, list) else [declared])}
+    ends |= {added[text] for text in stops}
+    known = {token for token in ends if token is not None and 0 <= token < len(bundle.tokenizer)}
+    return bool(known - set(_untrained_in(head(model), known)))
+
+
+def _stops(bundle: TokenizerBundle) -> list[str]:
+    stop = bundle.template.stop
+    return [stop] if isinstance(stop, str) else list(stop or ())
 
 
 def describe_check(config: SupervisedConfig, rows: TokenRows | ComparisonRows, tokenizer: Any) -> list[tuple[str, str]]:
@@ -205,11 +228,10 @@ def _add_rows(layers: list[Any], ids: list[int]) -> None:
 def _response_marks(config: RlConfig, bundle: TokenizerBundle) -> list[int]:
     """The tokens that end a turn, and the template's tokens for reasoning and, with tools, for calls."""
     template = bundle.template
-    stops = [template.stop] if isinstance(template.stop, str) else list(template.stop or ())
     kinds = ("think", "tool_call") if config.environment.is_enabled else ("think",)
     added = bundle.tokenizer.get_added_vocab()
     marks = [text for text in added if text in (template.jinja or "") and any(kind in text.lower() for kind in kinds)]
-    ends = [added[text] for text in stops if text in added] or [bundle.tokenizer.eos_token_id]
+    ends = [added[text] for text in _stops(bundle) if text in added] or [bundle.tokenizer.eos_token_id]
     return ends + [added[text] for text in marks]
 
 
@@ -220,9 +242,12 @@ def _head_option(model: nn.Module, config: SupervisedConfig) -> str:
     return f"list {name} in model.trainable.patterns, or set model.trainable.mode=all"
 
 
-def _warn(ids: Sequence[int], tokenizer: Any, remedy: str) -> None:
+def _report(ids: Sequence[int], tokenizer: Any, remedy: str, rejects: bool) -> None:
     problem = f"the model cannot tell {_names(ids, tokenizer)} from other tokens and its head is frozen"
-    notify("untrained_tokens", f"{problem}, so it cannot learn to generate them. {remedy}")
+    message = f"{problem}, so it cannot learn to generate them. {remedy}"
+    if rejects:
+        raise ModelError(f"{message}. To train it as it is, set model.untrained_tokens=warn")
+    notify("untrained_tokens", message)
 
 
 def _names(ids: Sequence[int], tokenizer: Any) -> str:
