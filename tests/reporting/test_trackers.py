@@ -54,10 +54,13 @@ def wandb_runs(monkeypatch):
     """The runs that a stand-in for the wandb package knows, by id."""
     runs = {}
 
-    def init(id=None, **options):
+    def init(settings, id=None, **options):
+        assert settings["console"] == "off"
         return runs.setdefault(id or f"random {len(runs)}", WandbRun())
 
-    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=init, __spec__=ModuleSpec("wandb", None)))
+    monkeypatch.setitem(
+        sys.modules, "wandb", SimpleNamespace(init=init, Settings=dict, __spec__=ModuleSpec("wandb", None))
+    )
     monkeypatch.delenv("WANDB_RUN_ID", raising=False)
     return runs
 

@@ -21,7 +21,9 @@ class WandbTracker:
     def connect(self) -> None:
         import wandb
 
-        self._run = wandb.init(**self._options, id=self._id, resume="allow")
+        # W&B would upload the console, with prompts and whatever a reward prints, and may upload the project's files.
+        settings = wandb.Settings(console="off", save_code=False)
+        self._run = wandb.init(**self._options, id=self._id, resume="allow", settings=settings)
         # W&B drops whatever is logged below its own step counter, which would lose the steps that are repeated after a
         # kill. So our step is a metric, and the x-axis of all others.
         self._run.define_metric("step")
