@@ -36,14 +36,28 @@ _UNSTORED_DIGESTS: dict[str, str] = {}  # of large files, if the cache is not wr
 Stamps = Mapping[str, Mapping[str, Any]]  # the size, mtime_ns and digest of files, by name
 
 
-def write_text(path: Path, text: str | Iterable[str]) -> None:
-    """Write a text or its pieces aside, then rename over `path`."""
+def write_text(path: Path, text: str | Iterable[str], is_private: bool = False) -> None:
+    """Write a text or its pieces aside, then rename over `path`. Only its owner can read a private file."""
     path.parent.mkdir(parents=True, exist_ok=True)
     aside = path.with_name(f".{path.name}.tmp")
+    if is_private:
+        aside.unlink(missing_ok=True)
+        aside.touch(0o600)
     with aside.open("w", encoding="utf-8") as file:
         file.writelines([text] if isinstance(text, str) else text)
     sync(aside)
     os.replace(aside, path)
+
+
+def is_private_file(path: Path) -> bool:
+    return not path.stat().st_mode & 0o077
+
+
+def copy_file(source: Path, target: Path) -> None:
+    """Copy a file's content. The copy of a private file is private too."""
+    if is_private_file(source):
+        target.touch(0o600)
+    shutil.copyfile(source, target)
 
 
 def write_json(path: Path, value: Any) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.secrets import HIDDEN, is_secret
 from rlhf_cli.config import automatic
 from rlhf_cli.config.branch_point import continued_run, with_branch_point
 from rlhf_cli.config.choices import Origin, started_at
@@ -36,6 +37,7 @@ from rlhf_cli.options.schema import STAGES, to_dict
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.runs.variables import strings
 from rlhf_cli.store.policies import with_sweep_runs
 
 
@@ -216,6 +218,8 @@ def _value_problems(requested: Merged, merged: Merged) -> list[Problem]:
         elif any(key in other.options for other in STAGES.values()) and requested.place(key):
             message += f". A file for several stages lists them under `{BY_STAGE}`"
         problems.append(Problem(key, message))
+    hidden = [key for key, text in strings(requested.values).items() if text == HIDDEN and is_secret(key)]
+    problems += [Problem(key, "is masked in this copy of a config; give its value again") for key in hidden]
     unfit = requested.checked[1]
     problems = _as_shown(requested, problems + unfit)
     problems += _as_shown(merged, [problem for problem in merged.checked[1] if problem not in unfit])

@@ -10,6 +10,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from rlhf_cli.common.secrets import masked_word
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
@@ -23,7 +24,7 @@ from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
 from rlhf_cli.config.spelling import canonical
 from rlhf_cli.config.switches import LORA, with_lora_on
 from rlhf_cli.config.words import CONF, CONFIG_DIR, Words, parse_words
-from rlhf_cli.errors import ConfigError, Problem, masked, visible
+from rlhf_cli.errors import ConfigError, Problem, visible
 from rlhf_cli.options.schema import STAGES, StageInfo
 from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at
 from rlhf_cli.options.schema.options import nearest
@@ -145,7 +146,7 @@ def read_request(
         raise ConfigError(words.problems + search.problems + error.problems) from None
     if expanded.path:  # which takes the place of the group
         files.own_choices.pop("deepspeed", None)
-    shown = [visible(masked(word)) for word in arguments]
+    shown = [visible(masked_word(word)) for word in arguments]
     origin = Origin(
         merged=Merged(stage, []),
         recipe=recipe.path.stem if recipe else None,

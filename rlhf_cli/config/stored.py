@@ -198,4 +198,4 @@ def _listed(options: Mapping[str, Any], merged: Merged) -> str:
 def _describe(key: str, value: Any) -> str:
     if isinstance(value, list) and any(isinstance(entry, Mapping) for entry in value):
         return key
-    return f"{key}={json.dumps(public(value), ensure_ascii=False)}"
+    return f"{key}={json.dumps(public(value, key), ensure_ascii=False)}"

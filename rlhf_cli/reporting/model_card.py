@@ -21,7 +21,7 @@ from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.heads.pooled_head import POOLED
 from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.options.automatic.block import as_typed, from_json, shown_values
-from rlhf_cli.options.schema import STAGES, StageInfo, TrainingStageConfig, flatten, split_function
+from rlhf_cli.options.schema import STAGES, StageInfo, TrainingStageConfig, flatten, public, split_function
 from rlhf_cli.options.schema.stages.info import CONTINUED, applying
 from rlhf_cli.options.schema.where import describe_where
 from rlhf_cli.reporting.analysis.findings import read_findings
@@ -193,7 +193,7 @@ def _starts_from(manifest: Mapping[str, Any], parent: Mapping[str, Any]) -> bool
 
 def _settings(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
     with suppress(DataError, TypeError, ValueError):
-        settings = dict(flatten(with_derived_values(read_run_config(run_dir), manifest)))
+        settings = dict(flatten(with_derived_values(public(read_run_config(run_dir)), manifest)))
         shown = shown_values(from_json(manifest.get("automatic")))
         return settings | {
             key: float(as_typed(value)) if isinstance(value, float) else value for key, value in shown.items()

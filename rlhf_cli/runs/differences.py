@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.secrets import is_secret
 from rlhf_cli.options.automatic.afresh import resolve_afresh
 from rlhf_cli.options.automatic.block import Lines, as_typed, repeated_values, visible
 from rlhf_cli.options.automatic.optimization import BATCH, RATES
@@ -198,12 +199,13 @@ def _describe_change(name: str, was: Any, now: Any, run_dir: Path) -> Iterator[s
             yield from _describe_change(f"{name}.{key}", was.get(key, "unset"), now.get(key, "unset"), run_dir)
     elif isinstance(was, EarlierValue):
         yield f"{name}: {was.written} had another value in this run"
-    elif public(was) == public(now):
+    elif public(was, name) == public(now, name):
         advice = f"If only an access token has changed, update it in {run_dir / 'config.yaml'} too"
         reference = "a token given as ${oc.env:NAME} may change at any time"
-        yield f"{name}: a URL has a different query than in this run. {advice}; {reference}"
+        change = "has another value" if is_secret(name) else "a URL has a different query"
+        yield f"{name}: {change} than in this run. {advice}; {reference}"
     else:
-        yield f"{name}: was {public(was)!r} in this run, now {public(now)!r}"
+        yield f"{name}: was {public(was, name)!r} in this run, now {public(now, name)!r}"
 
 
 def _compared(values: dict[str, Any]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.automatic.optimization import RATES
 from rlhf_cli.options.automatic.rule import is_automatic
-from rlhf_cli.options.schema import STAGES, written
+from rlhf_cli.options.schema import STAGES, public, written
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.effects import length_options
 from rlhf_cli.runs.stored_run import StoredRun
@@ -168,10 +168,13 @@ def _rate_changes(run: StoredRun, values: dict[str, Any]) -> Iterator[dict[str, 
 
 
 def freeze(run_dir: Path, values: dict[str, Any]) -> Path:
-    """Write config.yaml, complete or not at all, with references for what comes from the environment. Returns its
-    path."""
+    """Write config.yaml, complete or not at all, with references for what comes from the environment.
+
+    It is private if a secret was typed into it. Returns its path.
+    """
     path = run_dir / "config.yaml"
-    write_text(path, yaml.safe_dump(written(values), sort_keys=False, allow_unicode=True))
+    text = yaml.safe_dump(written(values), sort_keys=False, allow_unicode=True)
+    write_text(path, text, is_private=public(values) != written(values))
     return path
 
 

@@ -8,16 +8,12 @@ from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Any
 
+from rlhf_cli.common.secrets import ARGUMENT, SECRET_NAME
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.options import REFERENCE, FromEnv, collect, split_function
 
 URL = re.compile(r"[\w+.-]+://")
-# The other options that can hold a secret are the mappings that go to the user's code or to a library.
-ARGUMENT = re.compile(r"(?:kwargs|\.arguments|\.json)\.(.*)")
-SECRET_NAME = re.compile(
-    r"(key|token|secret|pass|passwd|password|credentials?|auth|authorization)(?![a-z])", re.IGNORECASE
-)
 
 
 def variable_digests(values: Mapping[str, Any]) -> dict[str, str]:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.common.files import write_text
+from rlhf_cli.common.files import is_private_file, write_text
 from rlhf_cli.store.layout import RUN_CONFIG
 from rlhf_cli.store.manifest import read_manifest
 
@@ -65,7 +65,7 @@ def note_history(run_dir: Path) -> None:
     stored = path.read_text(encoding="utf-8").splitlines(keepends=True)
     lines = [*comments, *(line for line in stored if not line.startswith(COMMENT))]
     if lines != stored:
-        write_text(path, lines)
+        write_text(path, lines, is_private_file(path))
 
 
 def noted_history(config_text: str) -> list[str]:

@@ -6,12 +6,11 @@ run may resume without changing a branch.
 
 from __future__ import annotations
 
-import shutil
 import sys
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.common.files import directory_aside, write_json
+from rlhf_cli.common.files import copy_file, directory_aside, write_json
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale, set_score_scale, with_scaled_head
@@ -46,7 +45,7 @@ def write_branch_point(ranks: Ranks, directory: str, config_path: str) -> None:
     state = checkpoint_model.loop_state(path)["loop"]
     for name in (RUN_CONFIG, CHOICES):  # the first branch has been composed from these, and later ones from the copies
         if (run_dir / name).is_file():
-            shutil.copyfile(run_dir / name, path / name)
+            copy_file(run_dir / name, path / name)
     # The manifest has the digests of the newest code only, so it cannot tell a branch what made older scores.
     has_later_edits = len(read_manifest(run_dir)["code_changes"]) > state.get("num_code_changes", 0)
     with directory_aside(path / BRANCH) as folder:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -22,7 +21,7 @@ import torch.distributed as dist
 from safetensors import safe_open
 from torch import Tensor, nn
 
-from rlhf_cli.common.files import digest_tree, read_yaml, write_json
+from rlhf_cli.common.files import copy_file, digest_tree, read_yaml, write_json
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.notices import Notice
 from rlhf_cli.data.prepare.conversations import with_conversations_read
@@ -101,7 +100,7 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
 
     for name in ("config.yaml", TRAINED_ROWS):  # for the model cards and the leakage check of later runs
         if (run_dir / name).is_file():
-            shutil.copyfile(run_dir / name, path / name)
+            copy_file(run_dir / name, path / name)
     step = state["loop"].get("iteration", state["step"])
     manifest |= {
         "reward": reward,

@@ -14,8 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from rlhf_cli.commands.sweep.words import Combination
+from rlhf_cli.common.secrets import masked_word
 from rlhf_cli.config.spelling import aliased, canonical
-from rlhf_cli.errors import ConfigError, Problem, masked
+from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import StageInfo
 from rlhf_cli.store.policies import SWEEP_NAMES
 
@@ -78,5 +79,5 @@ def _preferred_names(stage: StageInfo, base: Path, runs: list[Combination]) -> l
 
 
 def _directory_name(swept: list[str]) -> str:
-    label = masked(" ".join(swept))
+    label = " ".join(map(masked_word, swept))
     return re.sub(r"[^\w.=-]+", "_", label).encode()[:LONGEST_NAME].decode(errors="ignore")

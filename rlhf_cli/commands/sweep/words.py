@@ -13,7 +13,8 @@ from hydra.core.override_parser.types import Override
 from hydra.errors import HydraException
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.errors import ConfigError, Problem, masked
+from rlhf_cli.common.secrets import masked_word
+from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema.bare_paths import NEEDS_QUOTES, quote_paths
 
 PARALLEL = "sweep.parallel"
@@ -34,7 +35,7 @@ class Combination(NamedTuple):
 
     @property
     def label(self) -> str:
-        return masked(" ".join(self.varying))
+        return " ".join(map(masked_word, self.varying))
 
 
 class SweepWord(NamedTuple):

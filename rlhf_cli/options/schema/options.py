@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import read_yaml
+from rlhf_cli.common.secrets import HIDDEN, is_secret
 from rlhf_cli.errors import ConfigError, Problem, masked
 from rlhf_cli.options.schema.removed import removal_of
 
@@ -534,8 +535,19 @@ def written(values: Any) -> Any:
     return _each_text(values, lambda text: text.written if isinstance(text, FromEnv) else text)
 
 
-def public(values: Any) -> Any:
-    """`written`, and URLs masked: for whatever is stored or shown beside config.yaml."""
+def public(values: Any, key: str = "") -> Any:
+    """`written` without secrets: for whatever is stored or shown beside config.yaml. `key` is that of `values`."""
+    if isinstance(values, Mapping):
+        return {name: public(value, f"{key}.{name}") for name, value in values.items()}
+    if isinstance(values, list | tuple):
+        return [public(value, key) for value in values]
+    text = with_masked_urls(values)
+    is_typed = isinstance(text, str) and text and not REFERENCE.search(text)
+    return HIDDEN if is_typed and is_secret(key) else text
+
+
+def with_masked_urls(values: Any) -> Any:
+    """`written`, and URLs masked: for digests, since a keyword such as `answer_key` only looks like a secret."""
     return _each_text(written(values), masked)
 
 

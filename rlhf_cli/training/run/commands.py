@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.errors import masked
+from rlhf_cli.common.secrets import HIDDEN, masked_word
 from rlhf_cli.options.schema import STAGES, RlConfig, StageConfig, SupervisedConfig, flatten, to_dict
 from rlhf_cli.reporting.analysis.stored import training_files
 
@@ -59,7 +59,7 @@ def describe_overrides(words: list[str], stage: str, overrides: list[str], with_
         prefix = ""
     added = [prefix + word for word in overrides]
     advice = f"add {shlex.join(added)}"
-    if not (with_command and words) or any("***" in masked(word) for word in words):
+    if not (with_command and words) or any(HIDDEN in masked_word(word) for word in words):
         return advice
     keys = {word.partition("=")[0] for word in added}
     kept = [word for word in words if word.lstrip("+~").partition("=")[0] not in keys]

@@ -30,7 +30,7 @@ OMITTED = (*CALL_OPTIONS, "max_row_mb", "images", "image_dir", "image_urls", "ma
 
 def result_key(made_from: Any) -> str:
     """Return the name for results that were made from these plain values, with sections of the config as mappings."""
-    essential = schema.public(_essential(made_from))
+    essential = schema.with_masked_urls(_essential(made_from))
     return hashlib.sha256(json.dumps(essential, sort_keys=True).encode()).hexdigest()[:16]
 
 

@@ -1,0 +1,35 @@
+"""Recognize secrets among the keyword arguments that a config passes to the user's code or to a library."""
+
+from __future__ import annotations
+
+import re
+
+from rlhf_cli.errors import masked
+
+HIDDEN = "***"
+ARGUMENT = re.compile(r"(?:kwargs|\.arguments|\.json)\.(.*)")
+SECRET_WORD = r"(?:key|token|secret|pass|passwd|password|credentials?|auth|authorization)(?![a-z])"
+SECRET_NAME = re.compile(SECRET_WORD, re.IGNORECASE)
+# In a word of a command line: where such arguments or the variables for them begin, and one's name with its value.
+ARGUMENTS_START = re.compile(r"kwargs|\barguments\b|\.json(?=[.=])|\bvars\b|$")
+ASSIGNMENT = re.compile(
+    rf"""({SECRET_WORD}[\w.-]*['"]?\s*[:=]\s*)('(?:\\.|[^'])*'|"(?:\\.|[^"])*"|\$\{{[^}}]*}}|[\[{{].*|[^,}}\]]+)""",
+    re.IGNORECASE | re.DOTALL,
+)
+NOT_SECRET = re.compile(r"""['"]?\$\{[^}]*}['"]?|[-+]?[\d.]+(e[-+]?\d+)?|true|false|null""", re.IGNORECASE)
+
+
+def is_secret(key: str) -> bool:
+    """Return whether a string under this full key is a secret, as in `reward.sources.kwargs.api_key`."""
+    argument = ARGUMENT.search(key)
+    return bool(argument and SECRET_NAME.search(argument[1]))
+
+
+def masked_word(word: str) -> str:
+    """Return a word of a command line without the secrets of its URLs and keyword arguments."""
+
+    def hide(found: re.Match[str]) -> str:
+        return found[0] if NOT_SECRET.fullmatch(found[2].strip()) else found[1] + HIDDEN
+
+    start = next(ARGUMENTS_START.finditer(word)).end()
+    return masked(word[:start] + ASSIGNMENT.sub(hide, word[start:]))
