@@ -95,7 +95,7 @@ def chat(config: ChatConfig, places: Sequence[str]) -> int:
         if not talk.obey(line):
             break
     if talk.attached and not has_person:
-        notify("suspect_data", "no message followed the last image, so it was not used")
+        tell("no message followed the last image, so it was not used")
     return EXIT_DONE
 
 

@@ -23,6 +23,7 @@ from rlhf_cli.common.messages import tell
 from rlhf_cli.common.stage_prefix import with_stage
 
 NOTE, WARNING, RESULT = "note", "warning", "affects the result"
+LOGGED = "logged"  # and stored, but not printed
 # A check is made again at each start. An event is kept when the run resumes. An alarm is an event that is raised once.
 CHECK, EVENT, ALARM = "check", "event", "alarm"
 MAX_EVENTS = 5  # of one code; further ones are only logged
@@ -56,14 +57,13 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "eval_leakage": Kind(RESULT, CHECK, "Held-out rows are also training rows.", True),
+    "eval_leakage": Kind(RESULT, CHECK, "Most training rows share a prompt or a response with a held-out row.", True),
     "inherited_leakage": Kind(RESULT, CHECK, "An earlier stage trained on held-out rows."),
     "overlong_rows": Kind(RESULT, CHECK, "At least 5% of a dataset's rows were too long, or were skipped as bad."),
-    "unused_path": Kind(RESULT, CHECK, "Training or evaluation lacks an entry of `data.path`, or all new rows."),
+    "unused_path": Kind(WARNING, CHECK, "Training or evaluation does not use a file, a split, or the new rows."),
     "cell_types": Kind(RESULT, CHECK, "Your code gets a table's cells in types that it may not expect."),
     "unbalanced_labels": Kind(RESULT, CHECK, "Desirable and undesirable responses are out of balance.", True),
     "data_changed": Kind(RESULT, EVENT, "The data changed when the run was resumed."),
-    "rate_changed": Kind(RESULT, CHECK, "The run was resumed at another learning rate.", True),
     "scoring_changed": Kind(RESULT, EVENT, "The run was resumed by a release that computes scores differently.", True),
     "untrained_tokens": Kind(RESULT, EVENT, "The model cannot learn to generate some special tokens."),
     "teacher_template": Kind(RESULT, CHECK, "The teacher reads a chat template other than its own."),
@@ -107,13 +107,12 @@ KINDS = {
     "other_history": Kind(WARNING, CHECK, "The config is that of a run which was extended or changed during training."),
     "untracked_import": Kind(WARNING, CHECK, "Your code imports a module whose edits cannot be noticed."),
     "ignored_option": Kind(WARNING, CHECK, "An option has no effect."),
-    "suspect_data": Kind(WARNING, CHECK, "Input may not be read or rendered as intended."),
+    "suspect_data": Kind(WARNING, CHECK, "Input is used as it stands, but is unusual."),
     "reward_length": Kind(WARNING, CHECK, "Prompt and response can exceed what a reward model reads."),
     "reward_input": Kind(WARNING, EVENT, "A reward source may not get the input that it expects."),
     "environment": Kind(WARNING, EVENT, "A tool or an agent is not reproducible, or a request is not honored."),
     "memory": Kind(WARNING, CHECK, "The run may not fit in GPU or CPU memory."),
     "disk_space": Kind(WARNING, CHECK, "The disk has too little space for the peak of a run or a chain."),
-    "slow_path": Kind(WARNING, EVENT, "A fast path failed its check, so the plain one is used."),
     "slow_setup": Kind(WARNING, CHECK, "No fast path exists for this model or these options."),
     "server_failed": Kind(WARNING, EVENT, "A request to a reward server or a tracker failed."),
     "write_failed": Kind(WARNING, EVENT, "An optional file could not be written."),
@@ -126,15 +125,11 @@ KINDS = {
     "saved_model": Kind(WARNING, CHECK, "Other programs may read the saved or exported model differently."),
     "installation": Kind(WARNING, CHECK, "A driver, compiler or package is missing."),
     "short_responses": Kind(NOTE, CHECK, "The initial policy seldom ends a response, so the length limit is short."),
-    "uniform_responses": Kind(NOTE, EVENT, "Most responses have become alike or very short, as the reward may intend."),
-    "offloading": Kind(NOTE, CHECK, "The memory plan offloads to CPU memory, which takes time."),
-    "slow_model": Kind(NOTE, CHECK, "The model cannot use fused attention or shared prompts."),
-    "faster_engine": Kind(NOTE, CHECK, "vLLM is estimated to be faster for this run."),
-    "idle_slots": Kind(NOTE, CHECK, "Most generation slots are idle, and `ppo.lag` would use them."),
     "new_reference": Kind(NOTE, CHECK, "`model.path` names a PPO or GRPO run, whose reference and critic are unused."),
     "rollouts_omitted": Kind(NOTE, CHECK, "`logging.max_rollouts_mb` keeps some responses out of `rollouts/`."),
     "unreadable_run": Kind(NOTE, CHECK, "A run's files could not be read for its status or report."),
     "sweep": Kind(NOTE, CHECK, "A sweep may not run what was intended."),
+    "slow_path": Kind(LOGGED, EVENT, "A fast path failed its check, which fails `rlhf check-gpu`."),
 }
 UNKNOWN = Kind(WARNING, EVENT, "")  # of a code that another release has stored
 
@@ -228,8 +223,8 @@ class Handler:
         return new, [notice for notice in affecting if notice not in new]
 
     def _claim(self, notice: Notice) -> bool:
-        """Record that a notice is printed. Returns False, and logs it, if this command has printed it before."""
-        is_new = notice.key not in self._stated and _claim_among_stages(notice)
+        """Record that a notice is printed. Returns False, and logs it, if it is not to be printed, or not again."""
+        is_new = notice.kind.severity != LOGGED and notice.key not in self._stated and _claim_among_stages(notice)
         self._stated.add(notice.key)
         if not is_new:
             log.info("%s: %s", notice.name, notice.message)

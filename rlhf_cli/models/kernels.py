@@ -9,6 +9,7 @@ from importlib.util import find_spec
 import torch
 from torch import nn
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models.layout.recurrent import kernel_functions
 
 # By import name; the extras `deltanet` and `mamba` of pyproject.toml have the same.
@@ -25,8 +26,8 @@ def kernel_packages(model: nn.Module) -> list[str]:
     return [package for package in REQUIREMENTS if package in named]
 
 
-def slow_kernels(model: nn.Module) -> tuple[list[str], str]:
-    """Return the packages without which this model would run on GPUs, and how to get them."""
+def warn_of_missing_kernels(model: nn.Module) -> None:
+    """Say how to get the packages without which this model would run on GPUs."""
     packages = kernel_packages(model)
     missing = [package for package in packages if find_spec(package) is None]
     # transformers has imported them by now, and hides a failure. Without a GPU, a failure proves nothing.
@@ -35,4 +36,7 @@ def slow_kernels(model: nn.Module) -> tuple[list[str], str]:
     if missing:
         command = ["pip", "install", "--no-build-isolation", *(REQUIREMENTS[package] for package in missing)]
         causes.append(f"to add them, run: {shlex.join(command)}")
-    return [*missing, *broken], "; ".join(causes)
+    if causes:
+        name = model.config.model_type
+        problem = f"{name} lacks GPU kernels and uses a slow PyTorch fallback"
+        notify("installation", "; ".join([problem, *causes]), subject=name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import json
+import logging
 import os
 import subprocess
 from collections.abc import Callable
@@ -15,7 +16,7 @@ from typing import Any
 
 from rlhf_cli import __version__
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
-from rlhf_cli.common.notices import Handler, notify, stored_notices
+from rlhf_cli.common.notices import Handler, stored_notices
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.options.schema import STAGES, flatten, public, split_function
 from rlhf_cli.options.schema.source_types import GRADING
@@ -37,6 +38,8 @@ from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.upgrade import MANIFEST_VERSION, dated_options
 
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
+
+log = logging.getLogger(__name__)
 
 
 def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
@@ -129,7 +132,7 @@ def accept_code_edits(
         return []
     if not is_resumed:  # as after a restart for lack of memory
         changed = ", ".join(dict.fromkeys(edit["path"] for edit in edits))
-        notify("changed_input", f"{changed} has changed since the last start; training starts over with the new code")
+        log.info("%s has changed since the last start; training starts over with the new code", changed)
         return []
     if config.get("resume") != "edited":
         problem = f"{edits[0]['path']} has changed since {run_dir} was started from it"

@@ -54,7 +54,7 @@ def finished(device_folder, tmp_path_factory):
     def find(name, stage):
         run_dir = families[name].folder / stage
         assert str(run_dir) not in failures, failures[str(run_dir)]
-        assert [warning for warning in fallbacks(run_dir) if "lacks GPU kernels" not in warning] == []
+        assert fallbacks(run_dir) == []
         return families[name], run_dir, set(Path(f"{run_dir}.events").read_text().split())
 
     return find

@@ -102,7 +102,7 @@ def test_responses_are_those_of_the_cpu_whether_or_not_graphs_work(node):
             assert 2 < found["num_graphs"] < 16, "a few for each call"
             assert found["warnings"] == []
         else:
-            assert found["warnings"] == ["slow_setup" if fault == "waits" else "slow_path"], fault
+            assert found["warnings"] == ["slow_path"] * (fault != "waits"), fault
 
 
 @torch.no_grad()

@@ -8,8 +8,6 @@ import torch
 
 from rlhf_cli.models import kernels
 from rlhf_cli.models.load import meta_model
-from rlhf_cli.training.plan.cost import model_size
-from rlhf_cli.training.plan.slow_paths import report_missing_paths
 from tests.support import ROOT
 from tests.support.families import FAMILIES, family_config
 from tests.support.notices import record_notices
@@ -40,7 +38,7 @@ def test_only_what_is_missing_or_broken_is_named(monkeypatch):
 
     def warnings():
         lines = record_notices()
-        report_missing_paths(meta_model(config), model_size(config), 8, lambda: 0)
+        kernels.warn_of_missing_kernels(meta_model(config))
         return lines
 
     (line,) = warnings()

@@ -20,6 +20,7 @@ from rlhf_cli.commands.browse.page import Pages
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.distributed.checkpoint import saved_state
+from rlhf_cli.distributed.process import rank_log
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, REMOVED_VALUES
 from rlhf_cli.options.schema.source_types import regraded_types
@@ -404,8 +405,8 @@ def test_grpo_resumes_with_its_responses_in_flight_and_its_reward_convention(rlh
     ]
     assert episodes(rows_of(files[2])) == episodes(stored)
     assert_same_metrics(read_metrics(run_dir), expected)
-    # Without the stored convention, the run would try strings first, and warn that it changed to message lists.
-    assert "needs the trl convention" not in output
+    # Without the stored convention, the run would try strings first, and log that it changed to message lists.
+    assert "needs the trl convention" not in rank_log(run_dir, 0).read_text()
 
 
 @pytest.mark.parametrize(("release", "name"), runs("export"))

@@ -135,10 +135,10 @@ def test_an_ambiguous_signature_keeps_its_strings_unless_told_otherwise():
         "[len(ids) == 5 for ids in kwargs['completion_ids']]",
     ],
 )
-def test_an_ambiguous_function_that_needs_trls_arguments_gets_them(body, notice_handler):
+def test_an_ambiguous_function_that_needs_trls_arguments_gets_them(body):
     rewards = opened(f"def f(prompts, completions, **kwargs): return {body}")
     assert rewards.score(generated(CHAT, "", "Lima")).total.tolist() == [0, 1]
-    assert "trl convention" in notice_handler.notices[0].message
+    assert rewards.sources[0].convention == "trl"
 
 
 JSON_REWARD = """

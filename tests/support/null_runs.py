@@ -69,4 +69,4 @@ def events(node):
 def fallbacks(run_dir):
     """Return the warnings that a run lacks a fast path, or that its engine disagrees with its policy."""
     notices = stored_notices(read_manifest(run_dir))
-    return [notice.message for notice in notices if notice.name in ("slow_path", "slow_setup", "failed_result")]
+    return [notice.message for notice in notices if notice.name in ("slow_path", "failed_result")]

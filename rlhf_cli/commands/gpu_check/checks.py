@@ -18,8 +18,7 @@ from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl import engine_check
 
 MAX_GAP = 0.1  # nats per token between the engine and the policy; other weights are about 1 apart
-# The codes of the notices that the report repeats, and whether a case passes with one.
-PASSES_WITH = {"slow_path": False, FAILED_RESULT: False, "slow_setup": True}
+FAILING_NOTICES = ("slow_path", FAILED_RESULT)
 
 
 class Tolerance(NamedTuple):
@@ -119,7 +118,7 @@ def gain_of(baseline: str) -> Check:
 def own_comparisons(run_dir: Path) -> list[Finding]:
     """A run's notices about its fast paths and its engine, also if it did not finish."""
     notices = stored_notices(read_manifest(run_dir))
-    return [Finding(notice.message, PASSES_WITH[notice.name]) for notice in notices if notice.name in PASSES_WITH]
+    return [Finding(notice.message, False) for notice in notices if notice.name in FAILING_NOTICES]
 
 
 def rounds_otherwise_than(baseline: str) -> Check:

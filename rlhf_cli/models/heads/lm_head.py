@@ -20,6 +20,7 @@ forwards are bound methods of instances: a deep copy of the model gets its own.
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import MethodType
@@ -31,7 +32,6 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_outputs import BaseModelOutputWithPast
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
@@ -58,6 +58,8 @@ from rlhf_cli.ops.logprobs import (
 # Rows of the head's weight in one product. MKL on an AMD EPYC took a fifth less time than with all 49,152 at once.
 CPU_HEAD_BLOCK = 2048
 KERNELS = "loss_kernels"  # the attribute of a head that has its HeadKernels
+
+log = logging.getLogger(__name__)
 
 
 class LogprobOutput(NamedTuple):
@@ -91,7 +93,7 @@ def enable_loss(model: nn.Module) -> LossPath:
     if transform is None:
         how = LossPath("logits", IDENTITY)
         name = type(base).__name__
-        notify("slow_setup", f"{name} computes its logits in an unknown way; the loss will hold all logits in memory")
+        log.info("%s computes its logits in an unknown way; the loss will hold all logits in memory", name)
     # Not isinstance: quantised and adapted layers derive from Linear and compute something else.
     elif all(type(m).forward is nn.Linear.forward for m in wrapped_copies(head)):
         how = LossPath("fused", transform)

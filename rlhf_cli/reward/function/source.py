@@ -252,7 +252,7 @@ class FunctionSource:
                 self.stats = Stats()  # without what the failed calls have logged
         if (self.convention, self.messages) != before:
             form = "message lists" if self.messages else "strings"
-            notify("reward_input", f"{self._who} needs the trl convention with {form}, and is called so from now on")
+            log.info("%s needs the trl convention with %s, and is called so from now on", self._who, form)
         return values
 
     def _needs_messages(self, texts: Sequence[ScoredText]) -> bool:

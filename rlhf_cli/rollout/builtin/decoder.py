@@ -7,6 +7,7 @@ width of a head.
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Iterator, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -43,6 +44,8 @@ PREFILL_TOKENS = {"cpu": 512, "cuda": 16384}
 # Steps of a CUDA graph read a multiple of so many columns. Each graph costs about two steps to make.
 GRAPH_COLUMNS = 128
 GRAPH_ROUNDING = 0.02  # of the largest logit, between a graph and the same step without: kernels may differ
+
+log = logging.getLogger(__name__)
 
 
 class Prefill(NamedTuple):
@@ -362,7 +365,7 @@ class GraphDecoder(InPlaceDecoder):
         name = type(self.model).__name__
         text = f"{name} generates without CUDA graphs, which is slower: {why}"
         if self._out_of_memory or "synchronizing CUDA operation" in why:  # torch has no type for this error
-            notify("slow_setup", text, subject=name)
+            log.info("%s", text)
         else:
             notify("slow_path", text, subject=name)
 

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.common.stats.means import Mean, mean_of
-from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.ops.masks import masked_sum
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reporting.tables import kl_cell
@@ -20,7 +19,6 @@ from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_mask_alarm, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
-from rlhf_cli.stages.ppo.lag_advice import suggest_lag
 from rlhf_cli.stages.ppo.mismatch import MASKED_TOKENS
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.training.rl.alarms import find_bonus_alarm, watched_metrics
@@ -54,8 +52,6 @@ def report_iteration(
     watched = loop.state.watched if loop.state.iteration > CRITIC_ITERATIONS else []
     alarms |= find_ppo_alarms(kl, watched) | find_mask_alarm(config.ppo, line.get(MASKED_TOKENS, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources)), alarms, gap)
-    if loop.run.ranks.is_main:
-        suggest_lag(config, plain_model(models.policy.module).config, line, loop.run.ranks.device.type == "cuda")
     loop.store_responses(samples, scores, response_columns(batch))
 
 

@@ -39,7 +39,6 @@ from rlhf_cli.training.plan.overrides import (
     with_overrides,
 )
 from rlhf_cli.training.plan.search import Hardware, Plan, Search, Workload
-from rlhf_cli.training.plan.slow_paths import report_offloading
 from rlhf_cli.training.run import out_of_memory
 from rlhf_cli.training.run.automatic import show_block
 from rlhf_cli.training.run.out_of_memory import MAX_RESTARTS, Failures
@@ -194,11 +193,6 @@ def check(choice: ChosenPlan, requested: TrainingConfig) -> None:
         _check_cpu_memory(needs.host, search.hardware.host_bytes / HOST_FRACTION)
 
 
-def _report_offloading(choice: ChosenPlan) -> None:
-    if choice.plan is not None and choice.search.hardware.gpu_bytes is not None:
-        report_offloading(with_overrides(choice.search.config, choice.options), choice.plan.needs)
-
-
 def _check_cpu_memory(needed: int, available: float) -> None:
     """Warn if the offloading that the user has set exceeds a rank's part of the node. Swap may still let it run."""
     if needed > available:
@@ -218,17 +212,11 @@ def _check_disk(choice: ChosenPlan, run_dir: Path) -> None:
 # --- a run
 
 
-def plan_run(
-    config: ConfigT,
-    run: Run[ConfigT],
-    open_workload: Callable[[bool], Workload],
-    advise: Callable[[ChosenPlan], None] | None = None,
-) -> ConfigT:
+def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool], Workload]) -> ConfigT:
     """Resolve `Phase.PLAN` and return the config, before any weights are loaded. Must be called on all ranks.
 
     Args:
         open_workload: Called on rank 0, with whether the ranks have GPUs.
-        advise: Called on rank 0 with the choice, before that is checked.
 
     Raises:
         ConfigError, ModelError, RunFailed: On all ranks; see `check`, `choose` and `disk.check_disk`.
@@ -243,11 +231,8 @@ def plan_run(
         except RunFailed:
             out_of_memory.forget_failures(run.run_dir)  # the next command may find the GPUs free
             raise
-        if advise is not None:
-            advise(choice)
         _warn_of_failed_trial(choice)
         check(choice, requested)
-        _report_offloading(choice)
         _check_disk(choice, run.run_dir)
         stored = {"arguments": choice.arguments, "gpu_bytes": hardware.gpu_bytes}
         run.update_manifest(memory_plan=stored | {"out_of_memory": choice.failures.phases})
@@ -306,7 +291,6 @@ def finish_dry_run(
             print_wrapped(
                 f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, choice, requested))}", stream
             )
-    _report_offloading(choice)
     planned = with_overrides(choice.search.config, choice.overrides)
     is_for_this_node = choice.search.hardware.gpu_bytes is None or torch.cuda.device_count() > 0
     disk_needs = choice.search.workload.disk_needs(planned)

@@ -28,16 +28,11 @@ DECODE = 1e-12  # one decoding step, which reads every weight
 VLLM_DECODE = 0.77 * DECODE
 
 BLOCK = 1.5e-3  # seconds to launch the operations of a block, forward and backward
-VLLM_START = 120.0  # seconds to compile and to capture its graphs
 CACHE_BYTE = 1 / 2.7e12  # seconds to read a byte of GPU memory
 LATENCY = 1e-5  # seconds of a collective on a few bytes, over NVLink
 SCHEDULING = 1e-5  # seconds per row of a step in vLLM's scheduler, of which the GPUs of an engine share one
 FORWARD = 1 / 3  # of a forward and a backward pass
 TILING = 1 / 4  # model.tiled_mlp repeats the forward pass of the MLPs
-# Seconds that a missing fast path adds to a forward and a backward pass.
-UNFUSED_SCORE = 40 * CACHE_BYTE  # an attention score is read or written about ten times, in fp32
-PLAIN_RECURRENCE = BLOCK / 4 / 64  # per token and layer: a quarter of a block's operations for every 64 tokens
-PLAIN_CONVOLUTION = 2e5 * CACHE_BYTE  # likewise: about twelve more copies of 8,192 channels
 ATTENTION_FLOP = 1 / 300e12  # seconds, in a fused kernel
 ATTENTION_BACKWARD = 2.5  # times the forward pass
 # The bytes that sampling moves for each logit.

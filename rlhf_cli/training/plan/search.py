@@ -73,7 +73,6 @@ class Needs(NamedTuple):
         problem: Why vLLM does not fit, if it does not.
         vllm: None unless the plan decides how much memory vLLM gets.
         options: Those that the estimate has chosen itself, because they follow from the memory at rest.
-        offload_seconds: The part of `seconds` that is due to offloading.
         split_penalty_seconds: What an automatic split of vLLM must save against a layout that needs none.
         common_seconds: The work that hardly depends on the plan: attention, sampling and the host's.
         responses: How many a rank generates at a time at full length, and how many it has; None if it generates none.
@@ -86,7 +85,6 @@ class Needs(NamedTuple):
     problem: Problem | None = None
     vllm: VllmFractions | None = None
     options: Overrides = {}
-    offload_seconds: float = 0.0
     split_penalty_seconds: float = 0.0
     common_seconds: float = 0.0
     responses: tuple[int, int] | None = None

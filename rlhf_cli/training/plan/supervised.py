@@ -21,6 +21,7 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING
 from rlhf_cli.models.architecture import context_length, hidden_size
+from rlhf_cli.models.kernels import warn_of_missing_kernels
 from rlhf_cli.models.layout.packing import check_packing
 from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.load import meta_model, resolve_dtype
@@ -42,7 +43,6 @@ from rlhf_cli.training.plan.fit import gib
 from rlhf_cli.training.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
 from rlhf_cli.training.plan.recomputation import LargestPass
 from rlhf_cli.training.plan.search import Needs
-from rlhf_cli.training.plan.slow_paths import report_missing_paths
 from rlhf_cli.training.run.advice import few_steps, length_in_epochs
 from rlhf_cli.training.run.automatic import apply_phase, start_dry_run
 from rlhf_cli.training.run.data.images import describe_images, for_data, has_images, most_image_tokens
@@ -173,7 +173,7 @@ class SupervisedWorkload:
         self._memo = fit.Memo()
         self._shell = attention_shell(architecture, config.model)
         if for_gpu:
-            report_missing_paths(self._shell, self.size, mean_length, lambda: _repeated_prompts(config, data))
+            warn_of_missing_kernels(self._shell)
 
     def placements(self, config: SupervisedConfig) -> Mapping[str, Sequence[Any]]:
         return {}
@@ -244,11 +244,8 @@ class SupervisedWorkload:
             batch_size = num_samples if samples.batch_size == AUTO else samples.batch_size
             batches[GENERATION] = (GENERATION_BATCH, batch_size)
         host = training.host + self.loading_bytes(config)
-        offloading = cost.step_offload_seconds(
-            self.size, training.trainable_params, config, self.world_size, num_passes
-        )
         attention = self._token_attention * cost.attention_passes(config) * tokens / train.sequence_parallel
-        return Needs(phases, host, seconds, batches, offload_seconds=offloading, common_seconds=attention)
+        return Needs(phases, host, seconds, batches, common_seconds=attention)
 
     def disk_needs(self, config: SupervisedConfig) -> DiskNeeds:
         train = config.train
@@ -283,15 +280,6 @@ class SupervisedWorkload:
         if self._image_tokens or why_unsplittable(self.architecture, config.model):
             return []
         return overrides.larger_groups("train.sequence_parallel", config.train.sequence_parallel, self.world_size)
-
-
-def _repeated_prompts(config: SupervisedConfig, data: Dataset) -> float:
-    """The tokens that shared prompts save, for each one that they compute."""
-    rows = data.train
-    method = getattr(config, config.stage, None)
-    if isinstance(rows, TokenRows) or getattr(method, "share_prompts", "never") == "never":
-        return 0.0
-    return float(rows.lengths.sum() / rows.lengths_sharing(rows.common_starts).sum() - 1)
 
 
 def _is_packed(config: SupervisedConfig) -> bool:

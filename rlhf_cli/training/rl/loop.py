@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -16,7 +16,7 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.environment.metrics import episode_metrics
-from rlhf_cli.errors import RlhfError, RunFailed
+from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema.options import Unset
@@ -26,8 +26,6 @@ from rlhf_cli.reporting.metrics import MetricsLog, PeakFlops, measured_peak_flop
 from rlhf_cli.reward.shaping import NO_MOMENTS, Scores
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import Job, JobFailed
-from rlhf_cli.training.plan.fit import check_on_all_ranks
-from rlhf_cli.training.plan.rl.engine_advice import suggest_vllm
 from rlhf_cli.training.rl.engine_check import EngineGap
 from rlhf_cli.training.rl.evaluation.delivery import AVERAGED, BEST, LAST, SOUND, Delivery
 from rlhf_cli.training.rl.evaluation.held_out import (
@@ -101,7 +99,6 @@ class IterationLoop(Generic[StateT]):
         self.clock = Clock()
         self._rollout_log: RolloutLog | None = None
         self._has_reward_scale = False
-        self._suggest_vllm = partial(suggest_vllm, self.config, models.bundle, longest)
 
     def rewind_logs(self) -> None:
         """Open the logs of metrics and responses, and delete what a lost attempt wrote after the current state."""
@@ -202,11 +199,6 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         if state.iteration == 0:
             _require_agent_turns(samples)
-        if state.iteration == 0 and work.has_generated and self.run.requested.generation.engine == "own":
-            ranks = self.run.ranks
-            with suppress(RlhfError):  # an estimate must not end the run
-                lengths = [sample.num_sampled for sample in samples]
-                check_on_all_ranks(partial(self._suggest_vllm, lengths, ranks.world_size), ranks)
         num_tokens = sum(sample.num_sampled for sample in samples)
         state.iteration += 1
         state.steps += steps

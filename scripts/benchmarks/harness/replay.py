@@ -265,7 +265,6 @@ def main(job: dict[str, Any]) -> None:
     stub(passes, choose_batching=lambda models: batching)
     startup = sys.modules.get("rlhf_cli.training.rl.startup", rl_loop)  # an older baseline has it in the loop
     stub(startup, measure_limit=ignore, try_largest_pass=ignore)
-    stub(rl_loop, suggest_vllm=ignore)
     before(rl_loop.IterationLoop, "train", start_replay)
     os.environ.update({"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", STORE_VARIABLE: str(run_dir / "ranks")})
     module.run(config, run_dir, RankProcess(0, 1, sys.stdout, StopListener(run_dir, 0)))

@@ -168,16 +168,16 @@ def test_the_gain_of_a_fast_path_is_reported(tmp_path):
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])
-@pytest.mark.parametrize(("code", "passed"), [("slow_path", False), ("failed_result", False), ("slow_setup", True)])
-def test_a_comparison_that_a_run_fails_fails_its_case(code, passed, exit_code, tmp_path, monkeypatch):
+@pytest.mark.parametrize("code", ["slow_path", "failed_result"])
+def test_a_comparison_that_a_run_fails_fails_its_case(code, exit_code, tmp_path, monkeypatch):
     alarms = [{"name": name, "message": f"about {name}"} for name in ("few_steps", code)]
     monkeypatch.setattr(checks, "read_manifest", lambda run_dir: {"alarms": alarms})
     monkeypatch.setattr(job, "checked", lambda composed: composed.config)
     monkeypatch.setattr(job, "run", lambda stage, words: job.Outcome(exit_code, tmp_path))
     case = cases.Case("any", "sft", ["model.path=any"], checks=())
     result = runs.run_case(case, tmp_path, SIZES["tiny"], 1, CPU)
-    assert result.findings[0] == checks.Finding(f"about {code}", passed)
-    assert result.passed == (passed and not exit_code)
+    assert result.findings[0] == checks.Finding(f"about {code}", False)
+    assert not result.passed
 
 
 def test_the_chain_has_the_engine_of_the_guide(tmp_path):

@@ -214,11 +214,11 @@ def alarmed(*names):
     return {"selection": {"collapsed": False}, "alarms": alarms}
 
 
-@pytest.mark.parametrize("name", ["repetition_rise", "ended_drop", "blank_rise", "uniform_responses", "equal_rewards"])
+@pytest.mark.parametrize("name", ["repetition_rise", "ended_drop", "blank_rise", "equal_rewards"])
 def test_an_alarm_of_collapse_removes_the_advice_under_a_function(name, tmp_path, monkeypatch):
     trained(tmp_path / "a", LARGE, more=alarmed(name), reward=OTHER_REWARD)
     section = first_screen(tmp_path, monkeypatch)
-    is_collapse = name not in ("uniform_responses", "equal_rewards")
+    is_collapse = name != "equal_rewards"
     assert advice(section) == ["Training raised an alarm of collapse; check a/model" if is_collapse else "Use a/model"]
     assert (f"raised an alarm of collapse: a ({name})." in words(section)) == is_collapse
 

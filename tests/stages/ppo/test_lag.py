@@ -15,7 +15,7 @@ from rlhf_cli.launch.job import checked
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.runs.input_files import Input, files_of
-from rlhf_cli.stages.ppo import dry_run, lag_advice, metrics
+from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.flight import Flight
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, function, lines, rows
@@ -266,22 +266,3 @@ def test_lag_needs_refilling_and_reads_the_cap(ppo):
     with pytest.raises(ConfigError) as caught:
         checked(compose_stage("ppo", ppo.words("ppo.lag=1", "generation.refill=false")))
     assert [problem.key for problem in caught.value.problems] == ["ppo.lag"]
-
-
-def run_with_advice(ranks, run_dir, words, as_on_gpu):
-    """However little time generation takes."""
-
-    def suggest(config, policy, line, on_gpu):
-        lag_advice.suggest_lag(config, policy, line, on_gpu or as_on_gpu)
-
-    with mock.patch.object(metrics, "suggest_lag", suggest), mock.patch.object(lag_advice, "MIN_TIME_FRACTION", 0):
-        rl_cases.run(ranks, "ppo", run_dir, words)
-
-
-@pytest.mark.parametrize("as_on_gpu", [True, False])
-def test_a_run_with_idle_slots_is_told_of_lag_unless_it_is_on_a_cpu(ppo, run_on_ranks, tmp_path, as_on_gpu):
-    sizes = ["generation.max_new_tokens=40", "generation.batch_size=32", "ppo.rollout_batch_size=32"]
-    words = ppo.words(*COMMON, *GRPO, *sizes, "generation.stop=[a,e,o]", "ppo.num_iterations=3")
-    run_on_ranks(1, f"{__name__}:run_with_advice", run_dir=str(tmp_path / "run"), words=words, as_on_gpu=as_on_gpu)
-    assert lines(tmp_path / "run")[1]["rollout/slot_use"] < 0.5
-    assert (tmp_path / "run.said").read_text().count("ppo.lag=2") == as_on_gpu

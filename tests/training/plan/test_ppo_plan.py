@@ -18,7 +18,6 @@ from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.plan import describe as describe_ppo
 from rlhf_cli.stages.raft.plan import describe as describe_raft
 from rlhf_cli.training.plan.rl.dry_run import describe_batch
-from rlhf_cli.training.plan.rl.engine_advice import suggest_vllm
 from rlhf_cli.training.plan.rl.memory import Estimate
 from tests.support.dry_run_inputs import BUNDLE, adapter_only
 from tests.support.ppo_models import ppo_config, write_policy_run, write_reward_run
@@ -198,32 +197,6 @@ def test_the_checkpoints_of_raft(llama: Path, optimizer: str, sizes: list[int]) 
     rows = dict(Estimate(build(RaftConfig, values), BUNDLE, 256, 8, for_gpu=True).describe_memory())
     found = [rows[name].partition(",")[0] for name in ("one checkpoint", "stop during training") if name in rows]
     assert found == [f"{size * PARAMS / 2**30:.2f} GiB" for size in sizes]
-
-
-@pytest.mark.parametrize(
-    ("longest", "gib", "is_installed", "is_suggested"),
-    [(8000, 80, True, True), (200, 80, True, False), (8000, 30, True, False), (8000, 80, False, False)],
-)
-def test_vllm_is_suggested_if_it_fits_and_repays_the_transfer(
-    longest, gib, is_installed, is_suggested, tmp_path, monkeypatch, notice_handler
-):
-    """Either engine takes a step per token of the longest response: 8000 / (0.77 x 8000 + 400) = 1.2."""
-    policy = tmp_path / "policy"
-    LlamaConfig(architectures=["LlamaForCausalLM"], max_position_embeddings=9000).save_pretrained(policy)
-    monkeypatch.setenv("RLHF_VLLM", str(tmp_path))
-    if is_installed:
-        (tmp_path / "bin").mkdir()
-        (tmp_path / "bin/python").touch()
-    values = {
-        "model": {"path": str(policy), "gradient_checkpointing": True},
-        "data": {"path": "p.jsonl", "max_prompt_length": 256},
-        "generation": {"max_new_tokens": 8000, "vllm": {"tensor_parallel": 1}},
-        "train": {"micro_batch_size": 1},
-        "deepspeed": {"json": {"zero_optimization": {"stage": 2}}},
-    }
-    suggest_vllm(build(RaftConfig, values), BUNDLE, 256, [longest, *[100] * 127], 8, gib * 2**30)
-    messages = [notice.message for notice in notice_handler.notices if notice.name == "faster_engine"]
-    assert ["1.2 times" in text and "generation.engine=auto" in text for text in messages] == [True] * is_suggested
 
 
 def test_a_dry_run_looks_for_the_columns_of_rewards(tmp_path: Path) -> None:

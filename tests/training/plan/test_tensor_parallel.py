@@ -19,7 +19,6 @@ from rlhf_cli.rollout import policy_loader
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.rollout.vllm.split import usable_sizes
-from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan import cost, fit, tensor_parallel
 from rlhf_cli.training.plan.choice import choose
 from rlhf_cli.training.plan.inference import plan_generation
@@ -217,4 +216,3 @@ def test_vllm_starts_as_planned(tmp_path):
     assert f"{TENSOR_PARALLEL}={group_size}" in planned["options"]
     assert arguments["tensor_parallel_size"] == group_size > 1
     assert arguments["gpu_memory_utilization"] * 80 * GIB == pytest.approx(planned["vLLM's share"], rel=0.1)
-    assert "offloading" in [notice["name"] for notice in read_manifest(tmp_path / "run")["alarms"]]

@@ -310,9 +310,9 @@ def test_a_run_that_recovers_from_a_divergence_has_not_collapsed():
     assert not selection_entry(monitor.config, monitor.state, outcome, {})["collapsed"]
 
 
-def test_a_format_under_a_function_gets_only_a_note():
+def test_a_format_under_a_function_raises_no_alarm():
     replay(HEALTHY["JSON"], alarms={"action": "stop"})
-    assert [notice.text[:19] for notice in notices.handler.notices] == ["note: a further 84%"]
+    assert notices.handler.notices == []
 
 
 def test_the_distance_to_another_reference_does_not_count_but_a_parents_kl_does():

@@ -118,5 +118,4 @@ def test_the_advised_command_trains_at_the_new_rate(quick_rank, tmp_path, capfd)
         assert moved.max().item() == pytest.approx(rate, rel=1e-3)
     assert [line["learning_rate"] for line in read_metrics(Path("run")) if "learning_rate" in line] == [3e-3, 1e-3]
     assert "ppo.critic_lr went from 0.003 to 0.0005 after step 1" in Path("run/model/README.md").read_text()
-    assert "rate_changed" in [alarm["name"] for alarm in read_manifest(Path("run"))["alarms"]]
     assert plan_for(compose_stage("ppo", [*words[1:], "resume=redo"])).step is Step.REUSE

@@ -149,7 +149,7 @@ def test_notices_reach_every_summary_and_survive_only_while_they_hold(run_on_ran
 
     run_dir = tmp_path / "run"
     during, _, closing = run(2, 1e-9, [2]).partition("rlhf sft")
-    codes = ["eval_leakage", "inherited_leakage", "unscored", "hardly_moved"]
+    codes = ["inherited_leakage", "unscored", "hardly_moved"]
     assert [notice.name for notice in stored(run_dir)] == codes
     status.main([str(run_dir)])
     listed = capsys.readouterr().out
@@ -160,13 +160,13 @@ def test_notices_reach_every_summary_and_survive_only_while_they_hold(run_on_ran
         assert closing.count(message) == (code == "hardly_moved")
         assert listed.count(message) == 1
         assert report.count(message) == 1
-        assert (message in card) == (code in ("eval_leakage", "hardly_moved"))
-    assert "warnings above: eval_leakage, inherited_leakage, unscored" in closing
+        assert (message in card) == (code == "hardly_moved")
+    assert "warnings above: inherited_leakage, unscored" in closing
     assert KINDS["unscored"].summary in card
     assert KINDS["inherited_leakage"].summary in card
 
     during, _, closing = run(20, 0.01, [3]).partition("rlhf sft")
-    assert [notice.name for notice in stored(run_dir)] == ["eval_leakage", "inherited_leakage", "unscored", "unscored"]
+    assert [notice.name for notice in stored(run_dir)] == ["inherited_leakage", "unscored", "unscored"]
     assert "failed in step 3" in during
     assert "failed in step 2" not in during
     assert "failed in step 2" in closing

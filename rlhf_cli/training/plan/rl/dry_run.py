@@ -37,7 +37,6 @@ from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_d
 from rlhf_cli.training.plan.disk import describe_disk
 from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.training.plan.reward_models import expect_lengths
-from rlhf_cli.training.plan.rl.engine_advice import suggest_vllm_plan
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.models import PlannedModels, comparable_bundle
@@ -155,7 +154,6 @@ def show_plan(
         samples += placeholder_samples(config.reward.sources, prompts.eval, format, episode)
     show_inputs(display, WITH_PLACEHOLDER, rl_inputs(config, format, rewards.sources, samples, samples[0]))
     few_steps(length_in_iterations(config))
-    suggest_vllm_plan(choice)
     finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu))
 
 
@@ -174,7 +172,7 @@ def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run
     open_workload = partial(RlWorkload, config, bundle, longest, run.ranks.world_size, node_ranks=count_node_ranks())
     lines: list[str] = []
     engine = agree_on_engine(config, run.ranks, lines.append, processors=[bundle.used_processor])
-    planned = plan_run(with_engine(config, engine), run, open_workload, suggest_vllm_plan)
+    planned = plan_run(with_engine(config, engine), run, open_workload)
     for line in lines:
         run.say(line if planned.generation.engine == engine else f"generation.engine=auto: {NO_ROOM_FOR_VLLM}")
     return planned

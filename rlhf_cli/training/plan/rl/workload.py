@@ -7,6 +7,7 @@ from typing import Any
 
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.ranks import GENERATION, SCORING
+from rlhf_cli.models.kernels import warn_of_missing_kernels
 from rlhf_cli.models.memory.estimate import cache_bytes, training_shell
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.options import AUTO, Unset
@@ -26,7 +27,6 @@ from rlhf_cli.training.plan.recomputation import LargestPass
 from rlhf_cli.training.plan.rl.memory import Estimate
 from rlhf_cli.training.plan.rl.models import find_models
 from rlhf_cli.training.plan.search import Needs
-from rlhf_cli.training.plan.slow_paths import report_missing_paths
 from rlhf_cli.training.plan.supervised import planned_dtype, why_unsplittable
 from rlhf_cli.training.plan.tensor_parallel import MIN_SPLIT_GAIN
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
@@ -59,15 +59,7 @@ class RlWorkload:
         self._mean_length = self.row_tokens - max(0, longest_prompt) / 2
         if for_gpu:
             shell = models.memo.call(training_shell, models.trained[0].config, config.model.attn_implementation)
-            report_missing_paths(shell, self.sizes[0], self.row_tokens, lambda: self._repeated_prompts(config))
-
-    def _repeated_prompts(self, config: RlConfig) -> float:
-        """The tokens that shared prompts save in training, for each one that they compute."""
-        if config.train.share_prompts == "never":
-            return 0.0
-        prompt = max(0, self.longest_prompt) / 2
-        group_size = config.batch.group_size  # 1 in RAFT, which trains on few responses of a group
-        return (group_size - 1) * prompt / (prompt + group_size * config.generation.max_new_tokens)
+            warn_of_missing_kernels(shell)
 
     def placements(self, config: RlConfig) -> Mapping[str, Sequence[Any]]:
         values: dict[str, Sequence[Any]] = {}
@@ -100,7 +92,7 @@ class RlWorkload:
             batches[GENERATION] = (GENERATION_BATCH, estimate.concurrent_responses)
         elif self.for_gpu and isinstance(config.generation.vllm.tensor_parallel, Unset):
             options[TENSOR_PARALLEL] = estimate.vllm.settings.tensor_parallel
-        seconds, offload_seconds = self._iteration_seconds(config, estimate)
+        seconds = self._iteration_seconds(config, estimate)
         split_penalty = MIN_SPLIT_GAIN - 1 if options.get(TENSOR_PARALLEL, 1) > 1 else 0.0
         return Needs(
             estimate.checked_phases,
@@ -110,7 +102,6 @@ class RlWorkload:
             estimate.vllm_problem(),
             estimate.vllm_fractions(),
             options,
-            offload_seconds,
             split_penalty * (estimate.vllm_seconds() or 0.0),
             self._common_seconds(config, estimate),
             (estimate.concurrent_responses, estimate.num_in_flight) if config.iterations.is_generated else None,
@@ -142,8 +133,8 @@ class RlWorkload:
             keeps_final_state=config.models.keeps_final_state,
         )
 
-    def _iteration_seconds(self, config: RlConfig, estimate: Estimate) -> tuple[float, float]:
-        """Estimate an iteration, and the part of it that is due to offloading.
+    def _iteration_seconds(self, config: RlConfig, estimate: Estimate) -> float:
+        """Estimate an iteration.
 
         It assumes responses of full length to prompts of half the longest one's.
         """
@@ -155,15 +146,12 @@ class RlWorkload:
             rows_per_pass = max(1.0, train.token_budget / length)
         rows_per_pass /= train.sequence_parallel
 
-        offloading = cost.COPY * estimate.offloaded  # to CPU memory and back
-        seconds = offloading
+        seconds = cost.COPY * estimate.offloaded  # to CPU memory and back
         rows = config.batch.rows_per_step / world_size
         for size, (_, needs) in zip(self.sizes, estimate.trained, strict=True):
             work = (rows * length, rows / rows_per_pass)
             step = cost.step_seconds(size, needs.trainable_params, config, world_size, *work)
             seconds += config.iterations.num_steps * step
-            step = cost.step_offload_seconds(size, needs.trainable_params, config, world_size, rows / rows_per_pass)
-            offloading += config.iterations.num_steps * step
         num_responses = config.iterations.num_responses / world_size
         for model in estimate.frozen:
             is_reference = model is estimate.frozen[0]
@@ -171,12 +159,11 @@ class RlWorkload:
             num_passes = rows / (rows_per_pass if is_reference else config.reward.batch_size)
             size = self.models.memo.call(cost.model_size, model.config)
             seconds += cost.reading_seconds(size, model.placement, world_size, rows * length, num_passes)
-            offloading += cost.reading_offload_seconds(size, model.placement, world_size, num_passes)
         if config.iterations.is_generated:
             num_batches = num_responses / estimate.concurrent_responses
             builtin = cost.generation_seconds(self.sizes[0], config.generation.max_new_tokens, num_batches)
             seconds += estimate.vllm_seconds() or builtin
-        return seconds, offloading
+        return seconds
 
     def _common_seconds(self, config: RlConfig, estimate: Estimate) -> float:
         """Estimate the attention, the sampling and the host's work of the same iteration."""

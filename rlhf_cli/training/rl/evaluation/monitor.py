@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -33,6 +34,8 @@ from rlhf_cli.training.rl.state import RlState
 ROOT_KL_STEP = 0.7
 ROOT_KL_FACTOR = 1.12
 MAX_WATCHED = 128  # responses of an iteration whose signs are counted
+
+log = logging.getLogger(__name__)
 
 
 class Monitor:
@@ -134,13 +137,12 @@ class Monitor:
             self._keep(plan.chooses, save_weights)
 
     def _alarms_for(self, symptoms: dict[str, str], watched: Sequence[Mapping[str, float]]) -> dict[str, str]:
-        """Return the alarms for these symptoms. An ambiguous sign only gets a note."""
+        """Return the alarms for these symptoms. An ambiguous sign is only logged."""
         config = self.config
         assert config.alarms is not None
         for name, symptom in symptoms.items():
             if name in SIGNS and may_be_intended(name, config):
-                message = f"{symptom}. That is expected if the reward asks for it; otherwise read samples/"
-                notify("uniform_responses", message, step=self.state.iteration, subject=name)
+                log.info("%s; that is expected if the reward asks for it", symptom)
         return find_alarms(symptoms, watched, config)
 
     def _keep(self, keeps_last_eligible: bool, save_weights: Callable[[int | None], None]) -> None:

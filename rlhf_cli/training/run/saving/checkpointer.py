@@ -101,8 +101,7 @@ class Checkpointer:
         if changes := read_manifest(self._run.run_dir).get("rate_changes"):
             for change in changes:
                 change["step"] = step if change["step"] is None else min(change["step"], step)
-                when = f"after step {change['step']}" if change["step"] else "when the run started over"
-                notify("rate_changed", f"{change['option']} went from {change['before']} to {change['after']} {when}")
+                log.info("%(option)s went from %(before)s to %(after)s after step %(step)s", change)
             self._run.update_manifest(rate_changes=changes)
 
     def _restore_state(self, path: Path, needs_weights: bool) -> None:
