@@ -155,7 +155,7 @@ def _warn_of_history(origin: Origin) -> None:
     if changes := [change.text for change in history_of(manifest)] or origin.history:
         problem = f"this config is from a run that changed during training ({'; '.join(changes)})"
         effect = "The new run has the last settings from its first step on, so it may not reproduce that model"
-        notices.notify("other_history", f"{problem}. {effect}")
+        notices.notify("changed_input", f"{problem}. {effect}")
 
 
 def _execute(plan: Plan) -> Outcome:

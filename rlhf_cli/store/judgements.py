@@ -57,4 +57,4 @@ def _keep_if_edited(path: Path, own_digests: tuple[str | None, ...]) -> None:
     names = (path.with_stem(f"{path.stem}.edited_{number}") for number in count(1))
     kept = path.rename(next(name for name in names if not name.exists()))
     problem = f"{path} differs from what the judgements give, so it is written again; your version is now {kept}"
-    notify("edited_result", f"{problem}. Make corrections in {JUDGEMENTS}")
+    notify("stale_file", f"{problem}. Make corrections in {JUDGEMENTS}")
