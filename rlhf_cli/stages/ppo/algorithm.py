@@ -14,12 +14,12 @@ training/rl/loop.py runs the iterations, with evaluations and checkpoints in bet
 
 from __future__ import annotations
 
+import logging
 from contextlib import closing, nullcontext
 from functools import partial
 
 import torch
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
@@ -47,7 +47,6 @@ from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.startup import open_prompts, start_models
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
-from rlhf_cli.training.run.data.tax_text import warn_of_trained_rows
 from rlhf_cli.training.run.session import Run, as_rank
 
 SUMMARY = (
@@ -64,6 +63,8 @@ SUMMARY = (
     "perf/peak_memory_gb",
     "perf/mfu",
 )
+
+log = logging.getLogger(__name__)
 
 
 def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
@@ -86,8 +87,6 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     loop = IterationLoop(state, generator, prompts, longest, checkpointer)
     loop.rewind_logs()
 
-    if ptx is not None and loop.tax_meter is not None:
-        warn_of_trained_rows(loop.tax_meter.text.rows, ptx.rows)
     if state.value_scale is not None:
         models.value_scale = ScoreScale(*state.value_scale)
     if state.iteration == 0:
@@ -96,10 +95,9 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     elif state.iteration < config.ppo.num_iterations and run.ranks.is_main:
         run.say(describe_resumed_rate(config, state, run))
     if config.ppo.lag and models.engine_name == "own" and not can_refill(plain_model(models.policy.module).config):
-        notify(
-            "slow_setup",
+        log.info(
             "this model starts responses only when all slots are free, so ppo.lag needs"
-            " more slots than a batch has responses; raise generation.batch_size, or use generation.engine=vllm",
+            " more slots than a batch has responses; raise generation.batch_size, or use generation.engine=vllm"
         )
     updater = Updater(
         models.policy, models.critic, config, policy_loss, models.pad_id, ptx, batching=loop.passes.batching

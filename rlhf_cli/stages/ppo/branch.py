@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +25,8 @@ from rlhf_cli.store.upgrade import upgrade_loop_state
 
 STATISTICS = "reward_statistics.json"  # in a finished run
 REWARD = ("reward.sources", "environment.path", *EPISODES)  # the options that decide the sources' values
+
+log = logging.getLogger(__name__)
 
 
 class Handover(NamedTuple):
@@ -95,7 +98,7 @@ def branch_state(resolver: Resolver, num_prompts: int, data_digest: str | None) 
     config: PpoConfig = resolver.config
     ppo = config.ppo
     if ppo.continue_from is None or resolver.parent is None:
-        _note_restart(config)
+        _log_restart(config)
         return {}, []
     parent = Path(ppo.continue_from).expanduser()
     manifest = read_manifest(parent)
@@ -137,11 +140,7 @@ def _inherited_statistics(
     return fields
 
 
-def _note_restart(config: PpoConfig) -> None:
+def _log_restart(config: PpoConfig) -> None:
     path = str(config.model.path)
     if config.ppo.ref is None and find(path).manifest.get("stage") == config.stage:
-        notify(
-            "new_reference",
-            f"model.path={path} starts another experiment: that policy is the reference, so the KL restarts at 0, and"
-            f" its critic and place in the prompts are not used. To keep them, use ppo.continue_from instead",
-        )
+        log.info("model.path=%s is the reference now; ppo.continue_from would keep its reference and critic", path)

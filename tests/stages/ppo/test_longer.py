@@ -83,7 +83,6 @@ def test_a_branch_begins_where_its_parent_ended(ppo, tmp_path, kind):
         options += [*LORA, f"model.path={tmp_path / 'start'}"]
     parent, branch = tmp_path / "parent", tmp_path / "branch"
     ppo.run(parent, *options, "ppo.num_iterations=2")
-    assert ("starts another experiment" in said(parent)) == (kind != "full")
     frozen = [f"ppo.continue_from={parent}", "ppo.num_iterations=1", "optim.lr=1e-30"]
     ppo.run(branch, *options, *frozen, *(ZERO3 if kind == "zero3" else ()), ranks=2 if kind == "zero3" else 1)
 

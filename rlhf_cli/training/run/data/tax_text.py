@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, TrainingSourceConfig
 from rlhf_cli.options.schema.sections import TaxConfig
 from rlhf_cli.training.run.data.images import load_text
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.data.leakage import trained_digests
 from rlhf_cli.training.run.data.overlap import TaxDataConfig
 from rlhf_cli.training.run.session import Run
 
@@ -52,14 +50,6 @@ def load_tax_text(
             "eval.tax_path: cannot be read as SFT data. The data.* options do not apply to it, so correct the file."
             f" The reader reports: {error}"
         ) from error
-
-
-def warn_of_trained_rows(rows: TokenRows, trained: TokenRows) -> None:
-    """Report how many rows of the text are among the training rows, if any are."""
-    digests = np.unique(rows.row_digests)
-    if num_trained := np.isin(digests, trained_digests(trained)).sum():
-        overlap = f"{num_trained} of {len(digests)} rows of eval.tax_path are also training rows"
-        notify("eval_leakage", f"{overlap}, so alignment_tax will be too low. Use text that the run does not train on.")
 
 
 def describe_tax_text(rows: TokenRows | None) -> list[tuple[str, str]]:
