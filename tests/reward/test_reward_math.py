@@ -247,6 +247,7 @@ def test_every_part_of_an_answer_counts(source, response, right, wrong):
         ("half of 12", r"\text{half of } 12", "12"),
         ("1, 1, 2", "2, 1, 1", "1, 2"),
         ("2e-3", "0.002", "0.02"),
+        ("5e+3", "5000", "500"),
         ("2e-1", "2e - 1", "0.2"),
         ("less than 5", r"\text{less than } 5", "5"),
         ("between 3 and 5", r"\text{between 3 and 5}", "3, 5"),

@@ -13,7 +13,7 @@ NUMBER = re.compile(
     r"(?: ?(%|percent\b))?(?: ?(?:°|\^\{?\\circ\}?) ?[CF]?)?((?: .*)?)"  # percent, degrees, words
 )
 TEXT_COMMAND = re.compile(r"\\(?:text\w*|mathrm|mathbf|mbox)\{([^{}]*)\}")
-SCIENTIFIC = re.compile(r"-?[0-9]e-[2-4]")  # notation.py leaves these, since e may also be Euler's number
+SCIENTIFIC = re.compile(r"-?[0-9]e[-+][2-4]")  # notation.py leaves these, since e may also be Euler's number
 UNIT = re.compile(
     r"(?:[A-Za-z]{3,}|[ckm][gml]|[gmlshL](?!\^)|mL|ft|lb|oz|hr|in|sq|[ap]m|[AP]M|a(?= ))"
     r"(?:[ /-][A-Za-z]+)*(?:\^[23])?"
