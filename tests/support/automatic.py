@@ -48,8 +48,8 @@ def command_for(rule):
     stage = stages_of(rule)[0]
     special = {
         "normalization": ("grpo",),
-        "grpo_penalty": ("grpo", "reward.sources=[{type:math}]"),
-        "raft_penalty": ("raft", "reward.sources=[{type:math}]"),
+        "grpo_penalty": ("grpo", "reward.sources.0.weight=0", "data.num_held_out=4"),
+        "raft_penalty": ("raft", "reward.sources.0.weight=0", "data.num_held_out=4"),
         "context_shares": ("grpo",),
         "kl_controller": (stage, f"{stage}.kl_coef=0.1"),
         "kl_coef": (stage, *["ppo.advantage=rloo"] * (stage == "ppo")),

@@ -5,6 +5,7 @@ import math
 import re
 from importlib import import_module
 from pathlib import Path
+from statistics import pstdev
 from unittest import mock
 
 import pytest
@@ -26,7 +27,7 @@ from rlhf_cli.runs.plan import plan_start
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support.automatic import command_for, rule_id
 from tests.support.ppo_models import write_policy_run, write_reward_run
-from tests.support.rl_cases import function
+from tests.support.rl_cases import function, rows
 from tests.support.stage_cases import run_stage, write_pairs, write_prompts
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 
@@ -176,7 +177,8 @@ def test_the_dry_run_the_log_the_report_and_the_trackers_agree(trained, command,
         assert f"{options} {reason}" in " ".join(said.split())
     shown = shown_values(lines_of(run_dir))
     if "raw_kl_coef" in lines_of(run_dir):
-        shown |= {"ppo.kl_coef": 0.05, "reward.normalize": True}
+        shown |= {"ppo.kl_coef": 0.2, "reward.normalize": True}
+    shown.pop("raft.kl_coef", None)  # trackers are opened before the first rewards, and get it as a metric
     assert tracked.items() >= shown.items()
 
 
@@ -187,15 +189,24 @@ def test_a_run_prints_only_its_rates_its_kl_coefficient_and_its_lengths(trained)
     assert "?" not in "".join(entries)
 
 
-@pytest.mark.parametrize(("stage", "name"), [("ppo", "raw_kl_coef"), ("grpo", "grpo_penalty")])
-def test_the_raw_scale_gives_the_same_training_with_a_large_kl_and_truncated_responses(trained, stage, name):
+@pytest.mark.parametrize("stage", ["ppo", "grpo"])
+def test_the_raw_scale_gives_the_same_training_with_a_large_kl_and_truncated_responses(trained, stage):
     command = (stage, "ppo.ppo_epochs=1", "optim.lr=0.02", "generation.max_new_tokens=8", "ppo.missing_eos=last")
     automatic = trained(*command)
-    typed = typed_line(automatic, name)
+    typed = typed_line(automatic, "raw_kl_coef")
     assert_same_training(automatic, trained(*command, *typed), trained.policy)
     other = trained(*command, "ppo.kl_coef=0.05")
     assert distance(automatic, other) > 1e-2 * distance(automatic, trained.policy)
     assert f"`{typed[0]}`" in (automatic / "model/README.md").read_text()
+
+
+def test_an_unnormalized_run_measures_its_coefficient_on_the_first_rewards(trained):
+    raft = trained("raft")
+    rewards = [row["score"] for row in rows(raft / "samples/iteration_01/generated.jsonl")]
+    assert read_metrics(raft)[-1]["raft/kl_coef"] == pytest.approx(0.2 * pstdev(rewards), rel=0.01)
+    first, second = read_metrics(trained("grpo", "reward.normalize=false", "ppo.missing_eos=none"))[-2:]
+    assert first["objective/kl_coef"] == second["objective/kl_coef"]
+    assert first["objective/kl_coef"] == pytest.approx(0.2 * first["objective/scores_std"], rel=0.05)
 
 
 def test_a_branch_takes_the_coefficient_on_the_scale_that_its_parent_has_shown(trained):

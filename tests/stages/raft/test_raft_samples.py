@@ -75,6 +75,13 @@ def selected(
     )
 
 
+@pytest.mark.parametrize(("controller", "kl_coef", "best"), [("fixed", 0.1, [1, 4]), ("proportional", 0.2, [0, 3])])
+def test_the_controller_raises_the_coefficient_with_the_iterations_kl(controller, kl_coef, best):
+    settings = config(kl_coef=0.1, kl_controller=controller)
+    selection, metrics, _ = selected(settings, TEXTS, [1.0, 2.0, 0.0] * 2, [8.0, 16.0, 12.0] * 2)
+    assert (metrics["raft/kl_coef"], selection.chosen.tolist()) == (kl_coef, best)
+
+
 def test_the_score_of_a_rule_stands_for_the_reward() -> None:
     settings = config({**HASH, "action": "score", "score": 1.5}, kl_coef=1.0)
     texts, kl = ["a#", "c#", "ef", "gh", "ij", "kl"], [0.0, 0.25, 0.75, 0.0, 0.0, 0.0]

@@ -232,6 +232,7 @@ RAFT = StageInfo(
         "raft.batch_size",
         "raft.top_fraction",
         "raft.keep",
+        When("raft.kl_coef", "raft.kl_coef"),
         "raft.min_reward",
         "raft.soft_temperature",
         "generation.max_new_tokens",
