@@ -86,7 +86,7 @@ def prepare_instructions(source: Path, out: Path, seed: int) -> None:
     model = trimmed_model(("\n".join(row.values()) for row in read_rows(source / "train.jsonl")), out / "base")
     sft = [f"model.path={model}", f"data.path={out}/demos.jsonl", "generation.num_prompts=0"]
     rlhf("sft", *sft, f"train.seed={seed}", "train.epochs=1", f"run_dir={out}/sft")
-    train_reward_model(out, INSTRUCTIONS / "gold.py", "gold", 100, seed)
+    train_reward_model(out, INSTRUCTIONS / "gold.py", "gold", 100, f"train.seed={seed}", "train.epochs=1")
 
 
 def words_used(prompts: list[str], responses: list[str], words: list[list[str]]) -> list[float]:
@@ -129,13 +129,13 @@ def prepare_commongen(source: Path, out: Path, seed: int) -> None:
     training = ["optim.lr=3e-3", "train.epochs=6", "train.global_batch_size=32", "train.micro_batch_size=32"]
     data = [f"data.path={out}/demos.jsonl", "data.template=none", "generation.num_prompts=0"]
     rlhf("sft", *model, *training, *data, f"train.seed={seed}", f"run_dir={out}/sft")
-    train_reward_model(out, Path(__file__).resolve(), "sentence_gold", 32, seed)
+    training = [f"train.seed={seed}", "train.epochs=4", "optim.lr=2e-3", "train.micro_batch_size=16"]
+    train_reward_model(out, Path(__file__).resolve(), "sentence_gold", 32, *training)
 
 
-def train_reward_model(out: Path, path: Path, function: str, max_new_tokens: int, seed: int) -> None:
+def train_reward_model(out: Path, path: Path, function: str, max_new_tokens: int, *training: str) -> None:
     """Train it on the gold's rankings of four responses to each prompt of label.jsonl."""
     gold = f"reward.sources=[{{type: function, path: {path}, function: {function}}}]"
-    training = [f"train.seed={seed}", "train.epochs=1"]
     generation = ["generate.samples_per_prompt=4", f"generation.max_new_tokens={max_new_tokens}"]
     rlhf("generate", f"model.path={out}/sft", f"data.path={out}/label.jsonl", *generation, f"run_dir={out}/responses")
     rlhf("score", f"data.path={out}/responses", gold, "score.comparisons=true", f"run_dir={out}/pairs")
