@@ -2,6 +2,7 @@
 
 import json
 import textwrap
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -429,3 +430,25 @@ def test_a_function_that_its_convention_cannot_call_is_rejected_when_it_is_opene
 def test_a_verl_function_with_another_name_for_the_response_is_told_the_right_one():
     with pytest.raises(ConfigError, match=r"'extra_info'.*solution_str"):
         open_reward(lambda solution, ground_truth, extra_info: 1.0)
+
+
+@pytest.mark.parametrize(
+    ("code", "is_needed"),
+    [
+        ("def f(data_source, solution_str, ground_truth, extra_info): return solution_str == ground_truth", True),
+        ("def f(data_source, solution_str, ground_truth, extra_info): return len(solution_str)", False),
+        ("def f(data_source, solution_str, ground_truth=None): return solution_str == ground_truth", False),
+        ("def f(queries, prompts, labels): return {'rewards': [labels[0] in query for query in queries]}", True),
+        ("def f(queries, prompts, labels): return {'rewards': [len(query) for query in queries]}", False),
+        ("def f(reward_inputs): return [{'overall': len(x['ground_truth'])} for x in reward_inputs]", True),
+        ("def f(reward_inputs): return [{'overall': len(x['response'])} for x in reward_inputs]", False),
+    ],
+)
+def test_only_a_function_that_reads_its_reference_needs_a_row_with_one(code, is_needed):
+    rewards = opened(code)
+    rewards.check_columns([{}, {"answer": "7"}])
+    with pytest.raises(DataError, match="ground_truth") if is_needed else nullcontext():
+        rewards.check_columns([{"topic": "sums"}])
+    if is_needed and "solution_str" in code:
+        with pytest.raises(DataError, match=r"sources\[0\]\.reference"):
+            rewards.score([ScoredText("3 + 4?", "7", {})])

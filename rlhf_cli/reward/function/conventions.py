@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import difflib
+import dis
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from types import CodeType
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.user_code import code_of, describe_error
@@ -206,6 +208,24 @@ def _takes_prompts_and_responses(parameters: Parameters) -> bool:
     if first == "responses" or second == "ground_truths" or second in parameters.options:
         return False
     return bool(second) or parameters.takes_args
+
+
+def needs_reference(code: CodeType | None, parameters: Parameters, convention: Convention) -> bool:
+    """Whether a function reads the reference that its convention passes. Many only accept it, or give it a default."""
+    if code is None:
+        return False
+    if convention == "easyr1":
+        return _has_constant(code, "ground_truth")
+    names = {"verl": ["ground_truth", "ground_truths"], "openrlhf": parameters.positional[2:3]}.get(convention, [])
+    read = set(code.co_cellvars)
+    for instruction in dis.get_instructions(code):
+        if "LOAD_FAST" in instruction.opname:  # since Python 3.13, one instruction may load two variables
+            read.update(instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval])
+    return any(name in read and name in parameters.required for name in names)
+
+
+def _has_constant(code: CodeType, text: str) -> bool:
+    return any(_has_constant(each, text) if isinstance(each, CodeType) else each == text for each in code.co_consts)
 
 
 def expected_trl_argument(error: BaseException | None, columns: Collection[str]) -> bool:

@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
 from rlhf_cli.common.user_code.pinned import read_source
 from rlhf_cli.data.parse.fields import ALIASES
@@ -110,6 +109,10 @@ class FunctionSource:
         self.is_settled = config.messages is not None or not (self.convention == "trl" or self._fits_ours_and_trl)
         self.tokenizer = arguments.source_tokenizer(config, key)
         self.needs = [self._names_for(column) for column in self._required_columns()]
+        self._needs_reference = conventions.needs_reference(self.code, self.parameters, self.convention)
+        if self._needs_reference:
+            own = OPENRLHF_LABELS if self.convention == "openrlhf" and config.reference == REFERENCE else ()
+            self.needs.append((*reference_columns(config.reference), *own))
         self.label = function_name
         if self.code:
             self.label += f", {self.code.co_filename}:{self.code.co_firstlineno}"
@@ -479,14 +482,14 @@ class FunctionSource:
         return columns
 
     def _check_references(self, texts: Sequence[ScoredText], references: Sequence[Any]) -> None:
-        """Warn if no row has a reference. That is not an error: some functions ignore the one they must accept."""
-        if all(reference is None for reference in references):
+        """Raise DataError if the function reads a reference, and no row so far has had one."""
+        if any(reference is not None for reference in references):
+            self.columns_seen.add(REFERENCE)
+        elif self._needs_reference and REFERENCE not in self.columns_seen and texts[0].response_ids is None:
             columns = ", ".join(reference_columns(self.config.reference))
-            notify(
-                "reward_input",
-                f"{self._who} gets no reference answer: {texts[0].source or 'the row'} has none of the columns"
-                f" {columns}. If it needs one, set {self.key}.reference",
-                subject=f"{self.name} reference",
+            raise DataError(
+                f"{self._who} reads a reference answer, but {texts[0].source or 'the row'} has none of the columns"
+                f" {columns}. Set {self.key}.reference, or give the parameter a default"
             )
 
     # --- what a function reports besides rewards
