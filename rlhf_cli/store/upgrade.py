@@ -64,6 +64,7 @@ def _stored_config(run_dir: Path) -> Any:
 # Entries that are empty if a release did not store them.
 MAPPINGS = ("commits", "lengths", "derived", "extended_from", "input_runs", "metrics")
 LISTS = ("parents", "data", "data_changes", "code_changes", "rate_changes", "alarms")
+FAILING_NOTICES = ("initial_policy", "untrained_input", "worse_than_start", "engine", "idle_adapter")  # up to 0.10.0
 
 
 def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
@@ -73,6 +74,9 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
     if is_current(manifest):
         return manifest
+    for notice in _entries(manifest["alarms"]):
+        if notice.get("name") in FAILING_NOTICES:
+            notice["name"] = "failed_result"  # the run stays complete, like one that was accepted
     if not manifest.get("started_by"):
         # Releases up to 0.3.0 all stored the version "0.1.0". Of these, only 0.3.0 wrote choices.json.
         manifest["started_by"] = "0.3.0" if (run_dir / CHOICES).is_file() else "0.2.0"
