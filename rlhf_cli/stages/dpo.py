@@ -36,7 +36,7 @@ from rlhf_cli.ops.losses import (
 from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.training.plan import supervised as plan
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows
+from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows, with_chosen_loss
 from rlhf_cli.training.run.session import Run, as_rank
 from rlhf_cli.training.supervised.evaluation import (
     RewardEvaluation,
@@ -284,10 +284,13 @@ class PreferenceObjective(Objective):
         return self.reader.measure_logprobs(engine, self.data.train, rows, stoppable=False).tolist()
 
     def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
-        ranks_by_row = sequence_ranks(self.data.train, probe_rows(self.data.train.repeats))
+        rows = probe_rows(self.data.train.repeats)
+        ranks_by_row = sequence_ranks(self.data.train, rows)
         is_chosen = np.concatenate([ranks == ranks.min() for ranks in ranks_by_row])
         is_rejected = np.concatenate([ranks == ranks.max() for ranks in ranks_by_row])
-        return preference_movement(after - before, is_chosen, is_rejected)
+        uniform = self.reader.uniform_logprobs(self.data.train, rows, len(self.bundle.tokenizer))
+        movement = preference_movement(after - before, is_chosen, is_rejected)
+        return with_chosen_loss(movement, before[is_chosen], after[is_chosen], uniform[is_chosen])
 
     @cached_property
     def _units(self) -> np.ndarray:

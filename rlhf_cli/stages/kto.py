@@ -30,7 +30,7 @@ from rlhf_cli.ops.losses import at_least_fp32
 from rlhf_cli.options.schema import KtoConfig
 from rlhf_cli.training.plan import supervised as plan
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows
+from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows, with_chosen_loss
 from rlhf_cli.training.run.session import Run, as_rank
 from rlhf_cli.training.supervised.evaluation import RewardEvaluation, record_evaluation, recorded_report
 from rlhf_cli.training.supervised.loop import Objective, StepData, plan_steps
@@ -149,8 +149,11 @@ class FeedbackObjective(Objective):
         return self.reader.measure_logprobs(engine, self.data.train, rows, stoppable=False).tolist()
 
     def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
-        is_desirable = self._is_desirable(probe_rows(self.data.train.repeats))
-        return preference_movement(after - before, is_desirable, ~is_desirable)
+        rows = probe_rows(self.data.train.repeats)
+        is_desirable = self._is_desirable(rows)
+        uniform = self.reader.uniform_logprobs(self.data.train, rows, len(self.bundle.tokenizer))
+        movement = preference_movement(after - before, is_desirable, ~is_desirable)
+        return with_chosen_loss(movement, before[is_desirable], after[is_desirable], uniform[is_desirable])
 
     @cached_property
     def _units(self) -> np.ndarray:

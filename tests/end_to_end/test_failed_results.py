@@ -62,6 +62,20 @@ def test_a_diverged_run_fails_until_it_is_accepted(sft, capsys):
     assert "failed with this result" in Path("my run/model/README.md").read_text()
 
 
+@pytest.mark.parametrize("stage", ["dpo", "kto", "distill"])
+def test_other_stages_fail_only_at_an_excessive_rate(stage, inputs, policy, pairs, tmp_path):
+    words = [stage, f"model.path={policy}", *QUIET]
+    if stage == "distill":
+        teacher = ["sft", *words[1:], f"data.path={pairs}", "optim.lr=0.01", "train.max_steps=4"]
+        assert cli.main([*teacher, f"run_dir={tmp_path}/teacher"]) == 0
+        words += [f"distill.teacher={tmp_path}/teacher", f"data.path={inputs.prompts}", "generation.max_new_tokens=6"]
+        words += ["distill.num_iterations=4", "distill.batch_size=8"]
+    else:
+        words += [f"data.path={pairs}", "generation.num_prompts=0", "train.max_steps=4"]
+    assert [cli.main([*words, f"optim.lr={lr}", f"run_dir={tmp_path}/{lr}"]) for lr in (0.003, 10)] == [0, 1]
+    assert "diverged" in read_manifest(tmp_path / "10")["failure"]
+
+
 def test_a_sweep_records_a_failed_result_and_continues(sft):
     for _ in range(2):
         assert cli.main(["sft", "-m", *sft, "optim.lr=10,1e-3", "train.max_steps=4", "run_dir=sweep"]) == 1

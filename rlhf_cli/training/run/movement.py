@@ -5,6 +5,7 @@ Training metrics cannot tell: each step has other rows, and their losses differ 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -19,6 +20,8 @@ LARGE_RUN = 5000  # distinct rows trained on
 PROBE_ROWS = 16
 PROBE_TOKENS = 512  # trained tokens of a row that are measured; checkpoints store a number for each
 DIVERGED_RISE = 0.1  # of the loss on training rows, both as a fraction and in nats
+CHANCE_LOSS = math.log(2)  # of a pair
+SPIKE = 5  # times the first loss; a small batch with a few confident errors reaches twice that by chance
 
 # A model has hardly moved below these values.
 LOSS_FRACTION = 0.1  # SFT: the mean absolute change of a token's loss, relative to the initial loss
@@ -81,6 +84,18 @@ def preference_movement(change: np.ndarray, is_chosen: np.ndarray, is_rejected: 
     return Movement(max(abs(chosen), abs(rejected), scatter), RESPONSE_NATS, description)
 
 
+def with_chosen_loss(movement: Movement, before: np.ndarray, after: np.ndarray, uniform: np.ndarray) -> Movement:
+    """Mark a policy as worse if it has lost the chosen responses, which a preference loss need not show.
+
+    Healthy runs lower their likelihood too, so the loss must reach twice its start and twice that of guessing.
+
+    Args:
+        before, after, uniform: Their log-probabilities (C,), the last under a uniform choice of each token.
+    """
+    has_collapsed = not after.sum() >= 2 * min(before.sum(), uniform.sum())  # also if it is NaN
+    return movement._replace(is_worse=True) if has_collapsed else movement
+
+
 def score_movement(changes: Sequence[np.ndarray]) -> Movement:
     """Summarize how the scores of each row's responses, or its logits, changed. A common shift does not count."""
     gap = float(np.mean([np.ptp(change) for change in changes]))
@@ -93,6 +108,26 @@ def policy_movement(before: np.ndarray, after: np.ndarray, num_responses: int) -
     change = after - before
     kl = float((np.expm1(change) - change).sum() / num_responses)
     return Movement(kl, KL_NATS, f"its KL divergence from the initial policy is {kl:.3f} nats per response")
+
+
+def find_divergence(movement: Movement | None, losses: Sequence[float], least: float = CHANCE_LOSS) -> str | None:
+    """Describe how training has diverged, if it has.
+
+    Args:
+        movement: That of the model. If it measures no loss, the training losses decide: they have spiked and ended no
+            better than they began, or have clearly doubled. A model with constant scores ends at chance.
+        least: A lower first loss counts as this, since its batch may have been easy.
+    """
+    if movement is not None and movement.is_worse is not None:
+        return movement.description if movement.is_worse else None
+    if not losses:
+        return None
+    start = max(losses[0], least)
+    final = losses[3 * len(losses) // 4 :]
+    end = np.mean(final)
+    if (max(losses) > SPIKE * start and end > 0.95 * start) or mean_of(loss - 2 * start for loss in final).is_clear:
+        return f"its training loss went from {losses[0]:.3f} up to {max(losses):.3f}, and ended at {end:.3f}"
+    return None
 
 
 def check_movement(run: Run, step: int, kept: Movement, advice: str) -> None:

@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
 from rlhf_cli.common.notices import DIVERGED, FAILED_RESULT, fail_result, notify, was_raised
-from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.options.defaults import learning_rate_for, rates_for
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.training.run.advice import RATE_FACTOR, length_in_epochs, lower_rate, stronger_run
-from rlhf_cli.training.run.movement import Movement, check_movement, kept_too_early
+from rlhf_cli.training.run.movement import check_movement, find_divergence, kept_too_early
 from rlhf_cli.training.supervised.loop import Loop
 from rlhf_cli.training.supervised.samples import RUNS_ON, Row, has_ended
-
-CHANCE_LOSS = math.log(2)  # of a pair
-SPIKE = 5  # times the first loss; a small batch with a few confident errors reaches twice that by chance
 
 
 def check_outcome(config: SupervisedConfig, loop: Loop, step: int, evaluation: Mapping[str, Any]) -> None:
@@ -57,23 +52,6 @@ def check_endings(config: SupervisedConfig, pairs: list[tuple[Row | None, Row]],
         f" at least twice the expected length. Run it again in a new run_dir with: {options}"
     )
     notify("stopped_ending", message, step=step, defer=True)
-
-
-def find_divergence(last: Movement, losses: list[float]) -> str | None:
-    """Describe how training has diverged, if it has.
-
-    Args:
-        last: The movement of the model. If it measures no loss, the training losses decide: they have spiked and ended
-            no better than they began, or have clearly doubled. A model with constant scores ends at chance.
-    """
-    if last.is_worse is not None or not losses:
-        return last.description if last.is_worse else None
-    start = max(losses[0], CHANCE_LOSS)
-    final = losses[3 * len(losses) // 4 :]
-    end = np.mean(final)
-    if (max(losses) > SPIKE * start and end > 0.95 * start) or mean_of(loss - 2 * start for loss in final).is_clear:
-        return f"its training loss went from {losses[0]:.3f} up to {max(losses):.3f}, and ended at {end:.3f}"
-    return None
 
 
 def _check_movement(config: SupervisedConfig, loop: Loop, step: int) -> None:

@@ -16,10 +16,15 @@ from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.metrics import PeakFlops
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.readable import last_user_message
-from rlhf_cli.training.run.movement import policy_movement, preference_movement, score_movement, text_movement
+from rlhf_cli.training.run.movement import (
+    find_divergence,
+    policy_movement,
+    preference_movement,
+    score_movement,
+    text_movement,
+)
 from rlhf_cli.training.supervised import loop as trainer
 from rlhf_cli.training.supervised import samples
-from rlhf_cli.training.supervised.outcome import find_divergence
 from tests.support.rl_cases import Runs, equal, function, rows, said, weights
 from tests.support.stage_cases import rm_words, run_stage, train_policy, words, words_from, write_rows
 from tests.support.tiny_models import tiny_tokenizer

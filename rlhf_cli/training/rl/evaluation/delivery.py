@@ -8,6 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from rlhf_cli.common.notices import fail_result
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.training.rl.evaluation.before_after import describe_length, describe_response
 from rlhf_cli.training.rl.evaluation.outcome import choose_outcome, final_metrics, selection_entry
 from rlhf_cli.training.rl.evaluation.summary import describe_gain, describe_kept, describe_last_policy, why_not_best
@@ -96,7 +97,9 @@ class Delivery:
         """
         state = self.state
         iteration = self.outcome.iteration
-        if failure := find_failure(self.config, state, self.outcome):
+        run = self.models.run
+        losses = [line["loss"] for line in read_metrics(run.run_dir) if "loss" in line] if run.ranks.is_main else []
+        if failure := find_failure(self.config, state, self.outcome, losses):
             fail_result(failure)
         if not state.probe:
             return
@@ -108,7 +111,7 @@ class Delivery:
         elif "equal_rewards" in state.symptoms:
             advice = "Its rewards were all equal, so more training will not help; see the alarm equal_rewards"
         movement = policy_movement(np.array(state.first_probe), np.array(probe), len(state.probe))
-        check_movement(self.models.run, iteration, movement, advice)
+        check_movement(run, iteration, movement, advice)
 
     def _kept_probe(self) -> list[float]:
         state = self.state

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from rlhf_cli.common.notices import DIVERGED
 from rlhf_cli.common.stats.means import FEWEST_CLEAR, Mean
@@ -13,16 +14,25 @@ from rlhf_cli.training.rl.evaluation.record import describe, paired_gain
 from rlhf_cli.training.rl.learning_signal import ENOUGH_RESPONSES
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.advice import length_in_iterations, lower_rate
+from rlhf_cli.training.run.movement import find_divergence
+
+LEAST_DIVERGENCE = 0.2  # nats per token from a teacher, so that a spike must reach one nat
 
 
-def find_failure(config: RlConfig, state: RlState, outcome: Outcome) -> str | None:
-    """Return why a finished run fails with its result, and what to do; None if it succeeds."""
+def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Sequence[float] = ()) -> str | None:
+    """Return why a finished run fails with its result, and what to do; None if it succeeds.
+
+    Args:
+        losses: Of the iterations. They decide in a stage that optimizes no reward.
+    """
     if state.engine_fault:
         return f"the responses of iteration {state.iteration} are not the policy's, since {state.engine_fault}"
     plan = config.selection
+    advice = f"Run it again in a new run_dir with {lower_rate(config.optim.lr)}"
     if plan is None:
-        return None
-    advice = f"Run it again in a new run_dir with {lower_rate(config.optim.lr)}, or {config.stronger_penalty}"
+        evidence = find_divergence(None, losses, LEAST_DIVERGENCE)
+        return evidence and f"the policy has diverged: {evidence}. {advice}"
+    advice += f", or {config.stronger_penalty}"
     if outcome.iteration == 0 < state.iteration:
         return f"model/ is {outcome.reason} last_policy/ is the trained one. {advice}"
     if cause := _why_no_gradient(config, state):
