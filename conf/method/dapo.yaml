@@ -9,5 +9,6 @@ ppo:
   kl_coef: 0.0
   clip_range_high: 0.28
   drop_equal_groups: 4
+  importance_cap: null # the paper does not correct for the generation engine
 generation:
   max_new_tokens: auto

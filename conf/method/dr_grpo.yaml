@@ -8,5 +8,6 @@ ppo:
   kl_coef: 0.0
   group_std: false
   loss_average: length
+  importance_cap: null # the paper does not correct for the generation engine
 generation:
   max_new_tokens: auto

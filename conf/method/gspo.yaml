@@ -10,5 +10,6 @@ ppo:
   loss_average: responses
   clip_range: 3.0e-4
   clip_range_high: 4.0e-4
+  importance_cap: null # the paper does not correct for the generation engine
 generation:
   max_new_tokens: auto

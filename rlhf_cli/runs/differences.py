@@ -19,7 +19,7 @@ from rlhf_cli.options.schema import STAGES, StageInfo, flatten, public, to_dict,
 from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
 from rlhf_cli.options.schema.options import collect
-from rlhf_cli.options.schema.stages.ppo import LAG_CAP
+from rlhf_cli.options.schema.stages.ppo import AUTO_CAP
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.runs.variables import map_strings, strings
 from rlhf_cli.store.manifest import (
@@ -215,6 +215,6 @@ def _compared(values: dict[str, Any]) -> dict[str, Any]:
         # Outside training, a higher max_tokens is how the responses with truncated verdicts get their scores.
         names = [name for name in CALL_OPTIONS if name != "max_tokens" or STAGES[values["stage"]].trains]
         flat["reward.sources"] = [source | dict.fromkeys(names) for source in sources]
-    if flat.get("ppo.lag"):
-        flat["ppo.importance_cap"] = flat.get("ppo.importance_cap") or LAG_CAP
+    if flat.get("ppo.lag") and flat.get("ppo.importance_cap") in ("auto", None):
+        flat["ppo.importance_cap"] = AUTO_CAP
     return flat

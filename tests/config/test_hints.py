@@ -97,7 +97,7 @@ ppo vllm_importance_sampling_cap=4 -> generation.engine=vllm ppo.importance_cap=
 ppo vllm_importance_sampling_mode=token_truncate -> ppo.importance_cap=3
 ppo vllm_importance_sampling_clip_min=0.2 vllm_importance_sampling_mode=token_mask -> ppo.mask_tokens_outside=[0.2,3]
 ppo vllm_importance_sampling_mode=sequence_mask -> no equivalent
-ppo vllm_importance_sampling_correction=false -> not needed
+ppo vllm_importance_sampling_correction=false -> ppo.importance_cap=null
 ppo algorithm.rollout_correction.rollout_is=token -> ppo.importance_cap=2.0
 ppo rollout_is=token rollout_is_threshold=0.5_5.0 -> ppo.importance_cap=5.0 'ppo.mask_tokens_outside=[0.5,5]'
 ppo rollout_rs=token_k1 algorithm.rollout_correction.rollout_rs_threshold=0.5_5.0 -> ppo.mask_tokens_outside=[0.2,2]

@@ -24,6 +24,7 @@ ppo:
   kl_coef: 0.02
   critic_lr: ${optim.lr}
   clip_range: 0.2
+  importance_cap: null # the paper does not correct for the generation engine
   missing_eos: none
   critic: reward
   ema: 0.992

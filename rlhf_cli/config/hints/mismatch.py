@@ -21,7 +21,7 @@ def trl_correction(request: Request) -> Advice | None:
         return None
     switch = "vllm_importance_sampling_correction"
     if switch in request.given and not request.is_set(switch):
-        return unneeded("the feature is off")
+        return Advice({CAP: "null"})
     mode = request.text("vllm_importance_sampling_mode")
     low = as_number(request.text("vllm_importance_sampling_clip_min")) or 0.0
     high = as_number(request.text("vllm_importance_sampling_clip_max", "vllm_importance_sampling_cap")) or TRL_CAP

@@ -57,6 +57,7 @@ MODES = {
     "Follows the time that training and saving take": "train.save_every",
     "Follows the reason for each checkpoint": "train.keep_checkpoints",
     "Follows the number of iterations, the KL and the alarms": "train.eval_every",
+    "Follows the generation engine and the lag": "ppo.importance_cap",
     "Changes only the speed": "*.share_prompts model.attn_implementation generation.vllm.memory",
     "Describes one start of a command": "resume launch.* logging.progress",
     "Belongs to a conversion": "merge.* export.*",

@@ -198,7 +198,8 @@ class Updater:
         """
         ppo = self.config.ppo
         importance = torch.ones_like(weights)
-        if batch.engine_logprobs is not None and ppo.weight_cap is not None:
+        may_differ = ppo.lag or self.config.generation.engine != "own"
+        if may_differ and batch.engine_logprobs is not None and ppo.weight_cap is not None:
             importance = importance_weights(inputs, micro_batch.at(batch.engine_logprobs), ppo.weight_cap)
         mask_metrics = {}
         if ppo.ratio_masks:

@@ -160,7 +160,8 @@ def plain_update(kind, checkpointing=False, **options):
             gain = ADVANTAGES[row]
             kl_coef = settings.kl_coef
             importance = 1.0
-            if cap := settings.importance_cap or 2.0 * bool(settings.lag):
+            cap = 2.0 if settings.importance_cap == "auto" else settings.importance_cap
+            if cap and (settings.lag or "importance_cap" in options):  # which `config_of` takes for vLLM
                 importance = (before - torch.from_numpy(engine_logprobs(row))).exp().clamp(max=cap)
                 gain = gain * importance
                 kl_coef = kl_coef * importance if settings.lag else kl_coef
@@ -226,6 +227,7 @@ def test_one_step_has_the_gradient_of_the_plain_computation(run_on_ranks, world,
     ("options", "trained", "reference"),
     [
         ({"num_mini_batches": 4, "ppo_epochs": 2, "importance_cap": 1.5, "kl_samples": 9}, 2 * 11, 9),
+        ({"num_mini_batches": 4, "ppo_epochs": 2, "importance_cap": "auto", "kl_samples": 9}, 2 * 11, 9),
         ({"num_mini_batches": 2, "kl_coef": 0.5, "kl_in": "loss", "kl_estimator": "k3"}, 16, 16),
         ({"num_mini_batches": 2, "kl_coef": 0.5, "kl_in": "loss", "kl_estimator": "k3", "lag": 1}, 16, 16),
     ],

@@ -46,7 +46,7 @@ from rlhf_cli.options.schema.stages.rl import (
 )
 from rlhf_cli.options.schema.stages.rl_maximizing import PROPORTIONAL_HELP, RewardMaximizingConfig, RlMethodConfig
 
-LAG_CAP = 2.0
+AUTO_CAP = 2.0  # of importance weights, as in verl
 GROUP_ESTIMATORS = ("rloo", "grpo")
 
 # For train.eval_every=auto.
@@ -172,10 +172,11 @@ class PpoMethodConfig(RlMethodConfig):
         names="model",
     )
     critic_lr: FloatOrAuto | None = opt(None, "peak learning rate of the critic; null = automatic", gt=0)
-    importance_cap: float | None = opt(
-        None,
+    importance_cap: float | Literal["auto"] | None = opt(
+        "auto",
         "with vLLM or ppo.lag: weight each token by policy probability / sampling probability, capped at this value"
-        " (truncated importance sampling); null = 2 with ppo.lag, otherwise off",
+        " (truncated importance sampling); auto = 2; null = off, unless there is a lag",
+        before=None,
         gt=0,
         affects_result=attrgetter("ppo.lag"),
     )
@@ -298,8 +299,10 @@ class PpoMethodConfig(RlMethodConfig):
 
     @property
     def weight_cap(self) -> float | None:
-        """At which importance weights are truncated; None = tokens are not weighted."""
-        return self.importance_cap or (LAG_CAP if self.lag else None)
+        """At which importance weights are truncated, with vLLM or a lag; None = tokens are not weighted."""
+        if self.importance_cap == "auto":
+            return AUTO_CAP
+        return self.importance_cap or (AUTO_CAP if self.lag else None)
 
     @property
     def ratio_masks(self) -> dict[str, list[float]]:
@@ -449,7 +452,7 @@ class PpoConfig(RewardMaximizingConfig):
                 "is required, e.g. reward.sources=[{type: model, path: runs/rm}]; or, for distillation,"
                 " method=distill ppo.ref=...",
             )
-        if self.generation.engine == "own" and not self.ppo.lag:
+        if self.generation.engine == "own" and not self.ppo.lag and self.ppo.importance_cap is not None:
             yield from unread(self.ppo, ("importance_cap",), "generation.engine=vllm or ppo.lag > 0", "ppo.")
         yield from self._check_filtered_ratios()
         if self.ppo.lag and not self.generation.refill:
