@@ -11,13 +11,15 @@ import torch
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import digest_tree
 from rlhf_cli.distributed.process import RankProcess, rank_log
+from rlhf_cli.errors import ModelError
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
-from rlhf_cli.options.schema import MergeLoraConfig, to_dict
+from rlhf_cli.options.schema import MergeConfig, MergeLoraConfig, to_dict
 from rlhf_cli.reporting.closing import show_closing
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.runs import manifest
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.stored_heads import find_head
 from rlhf_cli.training.merge import describe, find_inputs, load_base_with_adapter, parent_entry, write_merged_model
 from rlhf_cli.training.run.commands import next_commands
 
@@ -33,7 +35,8 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
     notices.install(manifest.notice_handler(run_dir, display.say))
     display.announce("loading the adapter and its base")
     inputs = find_inputs(settings)
-    metrics, verification, dtype, is_reward_model = write_merged_model(inputs, settings, run_dir, display)
+    _require_readable_head(inputs.adapter, settings)
+    metrics, verification, dtype, is_reward_model, is_finer = write_merged_model(inputs, settings, run_dir, display)
     metrics["seconds"] = round(time.monotonic() - started, 3)
     compared = "It was not compared with base + adapter (merge.verify=never)"
     if settings.verify != "never":
@@ -50,9 +53,11 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
         parent_entry("adapter", inputs.adapter, digest_tree(inputs.adapter)),
         parent_entry("base", Path(inputs.base), inputs.base_digest),
     ]
+    failure = notices.failure()
     update_manifest(
         run_dir,
-        status="complete",
+        status="failed" if failure else "complete",
+        failure=failure,
         metrics=metrics,
         verification=verification,
         template=inputs.template,
@@ -68,12 +73,24 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
     display.stop()
     change = "has its base's weights" if kept is None else f"keeps {kept:.1%} of the adapter's change to the weights"
     result = [f"{run_dir / 'model'} {change}. {compared}."]
-    show_closing(display, result, [], next_commands(config, run_dir, finished), rank_log(run_dir, 0))
+    if is_finer:
+        name = str(dtype).removeprefix("torch.")
+        result.append(f"It is in {name}, since its base's precision rounds away too much of that; serve it in {name}.")
+    commands = [] if failure else next_commands(config, run_dir, finished)
+    show_closing(display, result, [], commands, rank_log(run_dir, 0))
+
+
+def _require_readable_head(adapter: Path, settings: MergeConfig) -> None:
+    head = find_head(adapter, is_adapter=True)
+    if head is not None and head.is_pickled and not settings.allow_pickle:
+        advice = "if you trust its source, set merge.allow_pickle=true; to merge without that head, remove the file"
+        raise ModelError(f"merge.adapter: its head {head.file} is a pickle, which can run code; {advice}")
 
 
 def dry_run(config: MergeLoraConfig, world_size: int) -> None:
     """Put base and adapter together and print what would come of it. Nothing is written or downloaded."""
     inputs = find_inputs(config.merge, download=False)
+    _require_readable_head(inputs.adapter, config.merge)
     model = load_base_with_adapter(inputs, config.merge)
     settings = model.peft_config["default"]
     rows = [

@@ -301,18 +301,19 @@ def _has_files(folder: Path, recorded: Stamps, patterns: tuple[str, ...]) -> boo
     return is_complete and not model_differs(recorded, now)
 
 
-def check_base(adapter: Artifact, base: str) -> None:
-    """Raise ModelError if a local base is not the one that an adapter was trained on."""
+def check_base(adapter: Artifact, base: str, is_named: bool = False) -> None:
+    """Raise ModelError if a local base is not the one that an adapter was trained on.
+
+    Args:
+        is_named: The user has named it, which outweighs the times of files.
+    """
+    merge = f"rlhf merge-lora merge.adapter={adapter.named} merge.base=..."
     if os.path.isdir(base) and not adapter.has_base(Path(base)):
         wrong = f"{base} is not the model that the adapter {adapter.named} was trained on, or has changed since"
-        merge = f"rlhf merge-lora merge.adapter={adapter.named} merge.base=..."
         raise ModelError(f"{wrong}; restore it, train the adapter again, or merge it into a copy of its base: {merge}")
-    if not adapter.knows_base and _is_newer(Path(base), Path(adapter.path)):
+    if not (is_named or adapter.knows_base) and _is_newer(Path(base), Path(adapter.path)):
         doubt = f"{base} was trained after the adapter {adapter.named} was saved, so it is probably not its base"
-        advice = (
-            f"Earlier versions are in {REPLACED}/ beside its run; merge the adapter into the right one (merge.base)"
-        )
-        notify("changed_base", f"{doubt}. {advice}", subject=base)
+        raise ModelError(f"{doubt}. Earlier versions are in {REPLACED}/ beside its run; name the right one: {merge}")
 
 
 def _is_newer(base: Path, adapter: Path) -> bool:

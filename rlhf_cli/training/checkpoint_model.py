@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.files import copy_file, digest_tree, read_yaml, write_json
 from rlhf_cli.common.messages import tell_error
-from rlhf_cli.common.notices import Notice
+from rlhf_cli.common.notices import Notice, failure
 from rlhf_cli.data.prepare.conversations import with_conversations_read
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.distributed import checkpoint, zero_state
@@ -97,6 +97,8 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
     reward = _reward_in(run_dir / "evaluation" / f"{path.name}.json") if is_reward_model else None
     weights = trained_weights(path / (POLICY if (path / POLICY).is_dir() else OPTIMIZER), model, config)
     writer.with_base_digests(ranks).write(path / MODEL, weights, model, reward)
+    if problem := failure():
+        raise ModelError(problem)
 
     for name in ("config.yaml", TRAINED_ROWS):  # for the model cards and the leakage check of later runs
         if (run_dir / name).is_file():

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from huggingface_hub import try_to_load_from_cache
@@ -54,18 +55,27 @@ from rlhf_cli.store.stored_heads import VALUE_HEAD_FILE, find_head
 # Largest difference of a logit, relative to the largest logit. Merging adds in another order, which moves the last of
 # fp32's 24 bits; a weight rounded to bf16's 8 bits moves logits by about a percent. Ten times that is a mistake.
 ROUNDING = {torch.float32: 1e-3, torch.float64: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.1}
+# Of the change to the weights. The kept effect on the outputs differs by a few percent, and must exceed 90%.
+AUTO_KEPT_FRACTION = 0.95
+LARGEST_FP16_STATE = torch.finfo(torch.float16).max / 2  # other inputs than the random one need some range too
 MOST_SHIFT = 0.25  # of a reward model's score without a warning, in standard deviations
 # Another vocabulary shares few numbers with the adapter's; one and the same has at most its reserved tokens renamed.
 LARGEST_SHARE_OF_OTHER_TOKENS = 0.05
 
 
 class MergeResult(NamedTuple):
-    """Metrics of a merge and of its verification. `dtype` is that of the merged model."""
+    """Metrics of a merge and of its verification.
+
+    Attributes:
+        dtype: That of the merged model.
+        is_finer: `auto` has chosen it instead of the base's.
+    """
 
     metrics: dict[str, float]
     verification: dict[str, Any]
     dtype: torch.dtype
     is_reward_model: bool
+    is_finer: bool
 
 
 def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path, display: Display) -> MergeResult:
@@ -91,6 +101,10 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
     num_changed = count_changed_tensors(model, inputs.adapter)
     kept = KeptChange()
     merged, metrics = merge_layers(model, settings, run_dir, display, kept)
+    is_finer = settings.output_dtype == "auto" and not keeps_adapter(metrics)
+    if is_finer:
+        del model, merged  # and with them their files
+        merged, metrics = merge_more_finely(inputs, settings, dtype, run_dir, display)
     metrics["tensors_merged"] = float(num_changed)
 
     verification: dict[str, Any] = {"skipped": "merge.verify=never"} if expected is None else {}
@@ -134,7 +148,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
             processor=Processor(find(str(inputs.adapter)), None, ReadModelConfig()),
         )
     metrics["shards"] = float(sum(path.name != VALUE_HEAD_FILE for path in (run_dir / "model").glob("*.safetensors")))
-    return MergeResult(metrics, verification, merged.dtype, is_reward_model)
+    return MergeResult(metrics, verification, merged.dtype, is_reward_model, is_finer)
 
 
 def warn_of_moved_scores(difference: float, reward: Mapping[str, Any]) -> None:
@@ -142,7 +156,7 @@ def warn_of_moved_scores(difference: float, reward: Mapping[str, Any]) -> None:
     std = reward.get("std")
     if std and difference > MOST_SHIFT * std:
         notify(
-            "shifted_scores",
+            "rounded_adapter",
             f"rounding has moved a score by {difference / std:.2f} standard deviations. Such a shift is mostly the same"
             " for all responses, but reward.normalize will be off by it. To avoid it, use the adapter as the source",
         )
@@ -151,10 +165,7 @@ def warn_of_moved_scores(difference: float, reward: Mapping[str, Any]) -> None:
 def copy_value_head(adapter: Path, directory: Path, settings: MergeConfig) -> None:
     """Keep an adapter's value head beside the merged causal LM: nothing tells if it is a policy or a reward model."""
     head = find_head(adapter, is_adapter=True)
-    if head is None:
-        return
-    if head.is_pickled and not settings.allow_pickle:
-        notify("saved_model", f"the result lacks the pickled head {head.file}; to keep it, set merge.allow_pickle=true")
+    if head is None or (head.is_pickled and not settings.allow_pickle):  # only an export, which needs no head
         return
     tensors = head_tensors(head, settings.allow_pickle)
     save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, directory / VALUE_HEAD_FILE)
@@ -194,7 +205,7 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
     base_name = config.base or trained_base
     with at_key("merge.base"):
         base = find_model(base_name, "policy", "reward", weights=False)
-        check_base(adapter, base.path)
+        check_base(adapter, base.path, is_named=bool(config.base))
     revision = config.base_revision or (None if config.base else trained_revision)
     if not download and not _is_on_disk(base, revision):
         raise ModelError(
@@ -387,6 +398,38 @@ def merge_layers(
     metrics = {"layers_merged": float(num_layers), "perf/peak_memory_gb": max(memory)}
     metrics[KEPT_FRACTION] = 1.0 if kept.fraction is None else kept.fraction  # a copied head is kept whole
     return merged, metrics
+
+
+def keeps_adapter(metrics: Mapping[str, float]) -> bool:
+    return metrics.get(KEPT_FRACTION, 1.0) >= AUTO_KEPT_FRACTION
+
+
+def merge_more_finely(
+    inputs: MergeInputs, config: MergeConfig, base_dtype: torch.dtype, scratch: Path, display: Display
+) -> tuple[PreTrainedModel, dict[str, float]]:
+    """Merge again, since the base's precision loses the adapter: in fp16 if that is enough, and otherwise in fp32."""
+
+    def merge_in(name: Literal["fp16", "fp32"]) -> tuple[PreTrainedModel, dict[str, float]]:
+        display.detail(f"merging again in {name}")
+        settings = replace(config, output_dtype=name)
+        with conversions_on_disk(scratch):
+            model = load_base_with_adapter(inputs, settings)
+        check_space(scratch, 2 * num_bytes(model, settings), f"the merged model in {name} and a temporary copy")
+        return merge_layers(model, settings, scratch, display, KeptChange())
+
+    if base_dtype == torch.bfloat16:
+        merged, metrics = merge_in("fp16")
+        if keeps_adapter(metrics) and fits_fp16(merged, random_ids(inputs.tokenizer)):
+            return merged, metrics
+        del merged
+    return merge_in("fp32")
+
+
+@torch.no_grad()
+def fits_fp16(model: PreTrainedModel, ids: Tensor) -> bool:
+    """Whether a model's hidden states stay well below the limit of fp16, which those of Gemma 3 exceed."""
+    states = model.eval().base_model(input_ids=ids, use_cache=False, output_hidden_states=True).hidden_states
+    return all(state.abs().max() < LARGEST_FP16_STATE for state in states)
 
 
 def in_fp32(model: nn.Module, scratch: Path) -> nn.Module:

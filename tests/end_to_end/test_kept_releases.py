@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -9,14 +10,14 @@ from peft import PeftModel
 from torch.testing import assert_close
 
 from rlhf_cli.commands.report.outdated import Outdated
-from rlhf_cli.common.notices import was_raised
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.policy import open_policy
-from rlhf_cli.options.schema import ReadModelConfig
+from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.store.base_record import BASE_RECORD
 from rlhf_cli.store.versions import next_aside_path
+from rlhf_cli.training.merge import find_inputs
 from tests.support.family_runs import FamilyRuns
 from tests.support.rl_cases import rows
 from tests.support.stored_runs import accepted_plan
@@ -76,12 +77,14 @@ def test_an_unreadable_record_is_an_error(runs, tmp_path, content):
 
 
 @pytest.mark.parametrize("is_older", [True, False])
-def test_a_copy_without_a_record_loads_with_a_warning_if_it_is_older_than_its_base(runs, tmp_path, is_older):
+def test_a_copy_without_a_record_is_rejected_if_it_is_older_than_its_base(runs, tmp_path, is_older):
     copy = shutil.copytree(runs.folder / "v1", tmp_path / "copy")
     (copy / BASE_RECORD).unlink()
     os.utime(copy / "adapter_model.safetensors", (1e9, 1e9) if is_older else None)
-    assert find_readable(str(copy)).base == str(runs.folder / "sft/model")
-    assert was_raised("changed_base") == is_older
+    with pytest.raises(ModelError, match=r"merge\.base") if is_older else nullcontext():
+        assert find_readable(str(copy)).base == str(runs.folder / "sft/model")
+    inputs = find_inputs(MergeConfig(adapter=str(copy), base=str(runs.folder / "sft")))
+    assert inputs.base == str(runs.folder / "sft/model")
 
 
 @pytest.fixture(scope="module")

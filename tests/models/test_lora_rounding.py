@@ -53,19 +53,32 @@ def kept_effect(folder, model):
 @pytest.mark.parametrize(
     ("command", "is_lost"),
     [
-        ("merge-lora merge.adapter=", True),
-        ("merge-lora merge.output_dtype=fp16 merge.adapter=", False),
-        ("export export.format=hf model.path=", True),
+        ("merge-lora merge.adapter=", False),
+        ("merge-lora merge.output_dtype=bf16 merge.adapter=", True),
+        ("export export.format=hf model.path=", False),
     ],
 )
-def test_a_merge_reports_the_fraction_that_it_keeps(command, is_lost, folder, tmp_path, quick_rank):
+def test_a_merge_keeps_the_adapter_unless_it_must_write_bf16(command, is_lost, folder, tmp_path, quick_rank):
     assert main([*f"{command}{folder}/adapter".split(), f"run_dir={tmp_path}/run"]) == 0
     manifest = read_manifest(tmp_path / "run")
     kept = kept_effect(folder, load(tmp_path / "run/model"))
-    assert (kept < 0.6) == is_lost
+    assert kept < 0.6 if is_lost else kept > 0.9
+    assert load(tmp_path / "run/model", "auto").dtype == (torch.bfloat16 if is_lost else torch.float16)
     assert manifest["metrics"]["kept_fraction"] == pytest.approx(kept, abs=0.05)
     assert ("rounded_adapter" in str(manifest.get("alarms"))) == is_lost
     assert ("evaluate it again" in str(manifest.get("alarms"))) == is_lost
+
+
+def test_a_model_that_overflows_in_fp16_is_merged_in_fp32(folder, tmp_path, quick_rank):
+    base = load(folder / "base", torch.bfloat16)
+    base.model.layers[0].mlp.down_proj.weight.data *= 2e5
+    base.model.layers[0].mlp.gate_proj.weight.data *= 10
+    base.save_pretrained(tmp_path / "base")
+    tiny_tokenizer().save_pretrained(tmp_path / "base")
+    assert not base.half()(torch.arange(16)[None]).logits.isfinite().all()
+    words = [f"merge.adapter={folder}/adapter", f"merge.base={tmp_path}/base", f"run_dir={tmp_path}/run"]
+    assert main(["merge-lora", *words]) == 0
+    assert load(tmp_path / "run/model", "auto").dtype == torch.float32
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])

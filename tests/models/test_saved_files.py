@@ -14,6 +14,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, GenerationConfig
 
 from rlhf_cli import cli
+from rlhf_cli.common.notices import failure
 from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora import save_adapter
@@ -307,11 +308,11 @@ def test_a_base_that_is_damaged_during_the_run_does_not_cost_the_result(harm, ba
     assert warnings
 
 
-def test_a_tokenizer_that_would_load_as_another_is_reported(tmp_path, result, warnings):
+def test_a_tokenizer_that_would_load_as_another_fails_the_run(tmp_path, result):
     """transformers gives every qwen2 directory Qwen2's own pre-tokenizer."""
     base = write_published(tmp_path / "base", "qwen2")
     resave(base, result, load_tokenizer(write_tokenizer(tmp_path / "other")))
-    assert "encoding" in warnings[-1]
+    assert "encoding" in failure()
     assert (result / WEIGHTS).is_file()
 
 
@@ -353,10 +354,10 @@ def test_a_base_that_becomes_unreadable_does_not_cost_the_result(name, base, res
     assert_same_logits(result, model)
     assert AutoTokenizer.from_pretrained(result)("a<|im_end|>").input_ids == [TOKENS.index("a"), END]
     assert read(result / "generation_config.json")["eos_token_id"] == [END, EOS]
-    assert warnings
+    assert warnings or failure()
 
 
-def test_a_vocabulary_that_transformers_cannot_copy_does_not_cost_the_result(base, result, warnings, monkeypatch):
+def test_a_vocabulary_that_transformers_cannot_copy_does_not_cost_the_weights(base, result, monkeypatch):
     tokenizer = load_tokenizer(base)
     model = load_policy(ReadModelConfig(), base, torch.float32)
     shutil.rmtree(base)
@@ -364,7 +365,7 @@ def test_a_vocabulary_that_transformers_cannot_copy_does_not_cost_the_result(bas
     monkeypatch.setattr(tokenizer, "save_pretrained", lambda folder: shutil.copy(tokenizer.vocab_file, folder))
     save_model(model.config, dict(model.state_dict()), result, tokenizer)
     assert_same_logits(result, model)
-    assert "not the one that was trained with" in warnings[-1]
+    assert "not the one that was trained with" in failure()
 
 
 def test_a_base_without_its_config_does_not_cost_the_model_type(base, result, warnings):

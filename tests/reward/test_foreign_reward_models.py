@@ -26,10 +26,11 @@ from rlhf_cli.models.heads.reward_head import (
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.save import save_model
-from rlhf_cli.options.schema import DeepspeedConfig, MergeConfig, ModelConfig
+from rlhf_cli.options.schema import DeepspeedConfig, MergeConfig, MergeLoraConfig, ModelConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.stages import merge_lora
 from rlhf_cli.store.artifacts import find, find_readable
 from rlhf_cli.training.merge import find_inputs, write_merged_model
 
@@ -278,6 +279,8 @@ def test_an_adapter_with_a_value_head_scores_alike_before_and_after_merging(tmp_
     torch.save(VALUE_HEAD, folder / "value_head.bin")
     with pytest.raises(ModelError, match=r"value_head\.bin"):
         find_readable(str(folder), "reward")
+    with pytest.raises(ModelError, match=r"merge\.allow_pickle"):
+        merge_lora.dry_run(MergeLoraConfig(merge=MergeConfig(adapter=str(folder))), 1)
     assert score(merged(folder, tmp_path / "a", allow_pickle=True)) == pytest.approx(value, abs=1e-4)
     save_file(VALUE_HEAD, folder / "value_head.safetensors")
     assert score(folder) == pytest.approx(value, abs=1e-5)

@@ -441,7 +441,7 @@ def test_a_reward_adapter_with_a_plain_template_gets_the_scoring_one(tmp_path: P
 def test_a_shift_of_the_scores_by_rounding_is_reported(dtype, warns, tmp_path, base_run):
     adapter_run(tmp_path / "adapter", base_run, REWARD | {"std": 1e-3})
     merge(tmp_path, output_dtype=dtype)
-    assert was_raised("shifted_scores") == warns
+    assert was_raised("rounded_adapter") == warns
 
 
 def test_the_verdict_stays_only_with_the_base_that_it_was_measured_on(tmp_path: Path, base_run: Path) -> None:

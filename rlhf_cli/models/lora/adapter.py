@@ -411,7 +411,7 @@ def save_adapter(
         with warn_on_failure("the adapter's base cannot be read"):
             base = model_folder(plain_model(model).config)
         if (generation := getattr(plain_model(model), "generation_config", None)) is not None:
-            with warn_on_failure("the adapter is saved without its stop tokens"):
+            with warn_on_failure("the adapter is saved without its stop tokens", is_unusable=True):
                 ids = TokenIds(tokenizer, plain_model(model).config, base)
                 write_generation_config(aside, base, generation, ids, stop)
         save_tokenizer(tokenizer, aside, base)

@@ -13,7 +13,7 @@ from huggingface_hub import is_offline_mode, snapshot_download, try_to_load_from
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.common.notices import notify
+from rlhf_cli.common.notices import fail_result, notify
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.store.artifacts import is_hub_id
@@ -81,13 +81,20 @@ def _folder(name: str, revision: str | None, patterns: Iterable[str]) -> Path | 
 
 
 @contextmanager
-def warn_on_failure(consequence: str) -> Iterator[None]:
-    """Turn any error into a warning. Nothing that is wrong with a base's files may cost the trained weights."""
+def warn_on_failure(consequence: str, is_unusable: bool = False) -> Iterator[None]:
+    """Turn any error into a warning. Nothing that is wrong with a base's files may cost the trained weights.
+
+    Args:
+        is_unusable: Instead of the warning, the run fails once it has saved them.
+    """
     try:
         yield
     except Exception as error:
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
-        notify("saved_model", f"{consequence}: {reason}")
+        if is_unusable:
+            fail_result(f"{consequence}: {reason}")
+        else:
+            notify("saved_model", f"{consequence}: {reason}")
 
 
 def find_files(folder: Path, patterns: Iterable[str]) -> list[Path]:

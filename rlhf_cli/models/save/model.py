@@ -96,7 +96,7 @@ def save_model(
             write_generation_config(aside, base, generation_config, ids, stop)
         save_tokenizer(tokenizer, aside, base)
         if base is not None:
-            with warn_on_failure("some of the base's files are missing from the result"):
+            with warn_on_failure("some of the base's files are missing from the result", is_unusable=True):
                 _copy_other_files(shell.config, base, aside)
         if processor is not None:
             apply_processor(processor, aside)

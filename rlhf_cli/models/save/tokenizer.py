@@ -47,7 +47,7 @@ Tokens = dict[int, dict[str, Any]]  # added tokens by id, as tokenizer files des
 
 
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, directory: Path, base: Path | None = None) -> None:
-    """Write the tokenizer's files and check that they load back as it. A mismatch is a warning.
+    """Write the tokenizer's files and check that they load back as it. A mismatch fails the run.
 
     Call it after config.json is written, on which the class of the loaded tokenizer depends.
 
@@ -75,7 +75,7 @@ def save_tokenizer(tokenizer: PreTrainedTokenizerBase, directory: Path, base: Pa
     except OSError as error:  # some classes copy their vocabulary file; the check below reports the damage
         if error.filename is None or error.filename != getattr(tokenizer, "vocab_file", None) or error.filename2:
             raise
-    with warn_on_failure("the saved tokenizer is not the one that was trained with"):
+    with warn_on_failure("the saved tokenizer is not the one that was trained with", is_unusable=True):
         _write_added_tokens_file(_added_tokens(tokenizer), tokenizer.vocab_size, directory)
         _check(tokenizer, _load(tokenizer, directory))
 

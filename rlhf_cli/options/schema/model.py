@@ -241,7 +241,7 @@ class MergeConfig(Options):
     )
     base_revision: str | None = opt(None, "branch, tag or commit of a Hub id")
     output_dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt(
-        "auto", "precision of the saved weights; auto = the base's (merging is done in fp32)"
+        "auto", "precision of the saved weights; auto = the base's, or fp16 or fp32 if that rounds away the adapter"
     )
     max_shard_size: str = opt("5GB", "maximum size of a weight file, e.g. 500MB or 2GiB")
     verify: Literal["auto", "always", "never"] = opt(

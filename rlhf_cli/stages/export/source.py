@@ -128,7 +128,7 @@ def open_source(config: ExportConfig, download: bool = True) -> Source:
             trained: Any = {"template": inputs.template, "template_options": inputs.template_options}
             if config.export.format == "gguf" and config.export.quantization in ("f32", "f16"):
                 merge.output_dtype = "fp32"  # a bf16 base would round away more of the adapter than the file does
-            elif is_dequantizable(architecture):
+            elif is_dequantizable(architecture) or config.export.quantization == "bf16":
                 merge.output_dtype = "bf16"
         else:
             architecture = load_config(found.path, model.revision, model.trust_remote_code)

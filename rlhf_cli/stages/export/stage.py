@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common import notices
-from rlhf_cli.common.files import digest_file, digest_tree, directory_aside, write_json
+from rlhf_cli.common.files import digest_file, digest_tree, directory_aside, read_object, write_json
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.distributed.process import RankProcess
-from rlhf_cli.errors import ModelError, RunFailed
+from rlhf_cli.errors import ConfigError, ModelError, Problem, RunFailed
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.node.llama_cpp import SERVER, find_program
@@ -66,8 +66,7 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     update_manifest(run_dir, hub=uploaded)
     display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose, run_dir)
     notices.install(manifest.notice_handler(run_dir, display.say))
-    if settings.push_to_hub:
-        hub.require_token()
+    _require_uploadable(settings)
     source = open_source(config)
     origin = _origin(source)
     update_manifest(run_dir, **origin, **source.template.manifest_entries)
@@ -85,6 +84,7 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
         record = _export(source, settings, run_dir, output, display)
         files = _files_in(output)
         record |= {"sources": digests, "weights": _weight_digests(output, files), "files": files}
+        record["failure"] = notices.failure()
         write_json(run_dir / EXPORT_RECORD, record | {"max_kl": settings.max_kl, "projector_mode": projector_mode})
     else:
         display.say(f"{output} is already exported")
@@ -94,7 +94,11 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     if (kept := record["metrics"].get(KEPT_FRACTION)) is not None:
         rows.append(("merging kept", f"{kept:.1%} of the adapter's change to the weights"))
         warn_of_lost_change(kept, source.found.named, KEEPS_ADAPTER[settings.format])
-    if settings.push_to_hub:
+    failure = record.get("failure")
+    if failure and config.resume == "keep":
+        failure = None
+        write_json(run_dir / EXPORT_RECORD, read_object(run_dir / EXPORT_RECORD) | {"failure": None})
+    if settings.push_to_hub and not failure:
         display.say(f"uploading to {settings.push_to_hub}")
         present = _files_in(output)
         if others := [name for name in present if name not in record["files"]]:
@@ -108,13 +112,26 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
         notices.notify("saved_model", warning)
     update_manifest(
         run_dir,
-        status="complete",
+        status="failed" if failure else "complete",
+        failure=failure,
         metrics=record["metrics"],
         verification={"checks": record["checks"], "warnings": record["warnings"]},
         hub=uploaded,
         output=OUTPUTS[settings.format] | projector,
     )
-    display.say(f"next: {shlex.join(_next_command(settings, output, record['files'], record.get('projector')))}")
+    if not failure:
+        command = _next_command(settings, output, record["files"], record.get("projector"))
+        display.say(f"next: {shlex.join(command)}")
+
+
+def _require_uploadable(settings: ExportTargetConfig) -> None:
+    """Raise ConfigError for an upload without a token, or of a file that cannot be checked."""
+    if not settings.push_to_hub:
+        return
+    hub.require_token()
+    if settings.format == "gguf" and settings.verify != "never" and not will_be_checked(settings):
+        advice = "set export.llama_cpp_bin, or export.verify=never to upload it unchecked"
+        raise ConfigError(Problem("export.push_to_hub", f"the file cannot be checked without {SERVER}; {advice}"))
 
 
 def _next_command(settings: ExportTargetConfig, output: Path, files: list[str], projector: str | None) -> list[str]:
@@ -132,8 +149,7 @@ def _next_command(settings: ExportTargetConfig, output: Path, files: list[str], 
 def dry_run(config: ExportConfig, world_size: int) -> None:
     """Read the tokenizer and the template, try the converter on them, and print what would be written."""
     settings = config.export
-    if settings.push_to_hub:
-        hub.require_token()
+    _require_uploadable(settings)
     source = open_source(config, download=False)
     rows = [("model", source.found.named), ("template", describe(source.template))]
     if source.inputs is not None:

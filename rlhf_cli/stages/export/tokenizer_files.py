@@ -12,6 +12,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.notices import fail_result
 from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.saved_template import bos_statement
@@ -36,11 +37,15 @@ def prepare_for_transformers(source: Source, folder: Path) -> list[str]:
     _write_templates(source, folder, bos, lines, keep_images=source.template.name == "tokenizer")
     update_response_template(folder, source.tokenizer)
     tokenizer = load_tokenizer(folder, trust_remote_code=source.settings.trust_remote_code)
+    served = source.served_prompts()
     for name, expected in source.prompts().items():
         chat = [message.as_dict() for message in CONVERSATIONS[name][:-1]]
         found = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=True)["input_ids"]
         if found != expected:
-            return [f"apply_chat_template does not give the tokens of training: {difference(source, expected, found)}"]
+            problem = f"apply_chat_template does not give the tokens of training: {difference(source, expected, found)}"
+            if found != served[name]:  # otherwise no template could
+                fail_result(problem)
+            return [problem]
     return []
 
 

@@ -460,6 +460,13 @@ def test_an_existing_repository_must_be_private_and_free_of_other_weights(tmp_pa
     assert "model.safetensors" in hub.files["me/tuned"]
 
 
+def test_an_unchecked_file_is_not_uploaded_by_default(tmp_path, trained, llama, hub, monkeypatch):
+    monkeypatch.setattr("rlhf_cli.stages.export.gguf.find_program", lambda settings, name: None)
+    with pytest.raises(ConfigError, match=r"export\.verify=never"):
+        run(tmp_path / "out", trained, llama, push_to_hub="me/tuned")
+    assert not llama.commands
+
+
 def test_a_missing_token_is_reported_before_the_conversion(tmp_path, trained, llama, hub, monkeypatch):
     monkeypatch.setattr("rlhf_cli.stages.export.hub.get_token", lambda: None)
     with pytest.raises(ConfigError, match=r"export\.push_to_hub"):
