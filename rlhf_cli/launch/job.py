@@ -71,7 +71,8 @@ def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
     composed = compose_stage(stage, words, run_dir)
     outcome = run_composed(composed, run_dir)
     timed_dir = outcome.run_dir if has_timed_run_dir(composed) else None
-    tell_how_to_resume(stage, words, resuming_overrides(composed, timed_dir), outcome.exit_code)
+    if not StoredRun.open(outcome.run_dir).failure:
+        tell_how_to_resume(stage, words, resuming_overrides(composed, timed_dir), outcome.exit_code)
     return outcome
 
 

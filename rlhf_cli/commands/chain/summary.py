@@ -103,7 +103,11 @@ def _stopped_lines(stage: _Stage, command: str) -> Iterator[str]:
     yield f"The chain has stopped, because {stage.name} failed{cause}"
     if stage.run and (log := rank_log(stage.run.path, 0)).is_file():
         yield f"details: {log}"
-    yield f"Correct the cause and repeat {command}. Finished stages are reused."
+    if stage.run and stage.run.manifest.get("failure"):
+        option = f"stages.{stage.name}.resume"
+        yield f"Repeat {command} with other options and {option}=redo, or accept the result with {option}=keep."
+    else:
+        yield f"Correct the cause and repeat {command}. Finished stages are reused."
 
 
 def _finished_lines(stages: Sequence[_Stage], words: list[str]) -> Iterator[str]:
