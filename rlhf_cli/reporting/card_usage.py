@@ -19,10 +19,6 @@ RESPONSE = '{"role": "assistant", "content": "Seven."}'
 READER_CLASSES = {"tokenizer": "AutoTokenizer", "processor": "AutoProcessor"}
 REPO = 'repo = "MODEL"  # the id of this repository, or a directory with its files'
 GENERATE = "print({}.decode(model.generate(**inputs, max_new_tokens=64)[0]))"
-LACKS_SYSTEM = (
-    "# Every training conversation began with the same system message. Put it first, since the chat template does not"
-    "\n# add it. Training with data.system_prompt makes it the default."
-)
 MERGE_FIRST = (
     "Merge it before you copy or share it. PEFT finds its base by a local path, and does not notice if that path holds"
     " other weights later. `rlhf` checks the base against `adapter_base.json`."
@@ -46,8 +42,6 @@ def adapter_usage(folder: Path, manifest: Mapping[str, Any], has_hub_base: bool,
 
 def _pipeline_example(folder: Path, manifest: Mapping[str, Any]) -> str:
     inputs = f"[{QUESTION}]" if _has_chat(folder, manifest) else '"Once upon a time"'
-    if arguments := _shown_arguments(manifest):
-        inputs += f", tokenizer_encode_kwargs={arguments!r}"
     code = [
         "from peft import AutoPeftModelForCausalLM",
         "from transformers import GenerationConfig, pipeline",
@@ -56,24 +50,9 @@ def _pipeline_example(folder: Path, manifest: Mapping[str, Any]) -> str:
         "model = AutoPeftModelForCausalLM.from_pretrained(repo)",
         "stops = GenerationConfig.from_pretrained(repo).eos_token_id",
         'generate = pipeline("text-generation", model, tokenizer=repo, eos_token_id=stops)',
-        *_system_comment(manifest),
         f"print(generate({inputs}, max_new_tokens=64))",
     ]
     return "\n".join(["```python", *code, "```"])
-
-
-def _system_comment(manifest: Mapping[str, Any]) -> list[str]:
-    """The message itself may be private."""
-    return [LACKS_SYSTEM] if (manifest.get("template_options") or {}).get("row_system") else []
-
-
-def _template_arguments(manifest: Mapping[str, Any]) -> Mapping[str, Any]:
-    return (manifest.get("template_options") or {}).get("chat_template_kwargs") or {}
-
-
-def _shown_arguments(manifest: Mapping[str, Any]) -> dict[str, Any]:
-    """The numbers and flags among the template's arguments. Text may be private."""
-    return {name: value for name, value in _template_arguments(manifest).items() if isinstance(value, int | float)}
 
 
 def _has_chat(folder: Path, manifest: Mapping[str, Any]) -> bool:
@@ -94,14 +73,13 @@ def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, ha
     auto_class = _auto_class(config, scores)
     if auto_class is None:
         return ["transformers has no classifier class for this architecture. Use it as a reward source of `rlhf`."]
-    shown = _shown_arguments(manifest)
     if has_images:
         reader = "processor"
-        inputs = _image_inputs(shown, scores)
+        inputs = _image_inputs(scores)
         auto_class = auto_class if scores else "AutoModelForImageTextToText"
     else:
         reader = "tokenizer"
-        inputs = _text_inputs(folder, manifest, shown, scores)
+        inputs = _text_inputs(folder, manifest, scores)
     reader_class = READER_CLASSES[reader]
     source = "repo, trust_remote_code=True" if runs_code else "repo"
     code = [
@@ -110,14 +88,10 @@ def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, ha
         REPO,
         f"{reader} = {reader_class}.from_pretrained({source})",
         f"model = {auto_class}.from_pretrained({source})",
-        *_system_comment(manifest),
         *inputs,
         SCORE if scores else GENERATE.format(reader),
     ]
-    lines = ["\n".join(["```python", *code, "```"])]
-    if hidden := [f"`{name}`" for name in _template_arguments(manifest) if name not in shown]:
-        lines.append(f"Training also passed these arguments to the chat template: {', '.join(hidden)}.")
-    return lines
+    return ["\n".join(["```python", *code, "```"])]
 
 
 def _auto_class(config: Mapping[str, Any], scores: bool) -> str | None:
@@ -130,9 +104,8 @@ def _auto_class(config: Mapping[str, Any], scores: bool) -> str | None:
     return AUTO_CAUSAL_LM if is_known else "AutoModelForMultimodalLM"
 
 
-def _image_inputs(arguments: Mapping[str, Any], scores: bool) -> list[str]:
+def _image_inputs(scores: bool) -> list[str]:
     options = [] if scores else ["add_generation_prompt=True"]
-    options += [f"{name}={value!r}" for name, value in arguments.items()]
     options += ["tokenize=True", "return_dict=True", 'return_tensors="pt"']
     question = '{"role": "user", "content": parts}'
     response = '{"role": "assistant", "content": [{"type": "text", "text": "A cat."}]}'
@@ -143,18 +116,17 @@ def _image_inputs(arguments: Mapping[str, Any], scores: bool) -> list[str]:
     ]
 
 
-def _text_inputs(folder: Path, manifest: Mapping[str, Any], arguments: Mapping[str, Any], scores: bool) -> list[str]:
+def _text_inputs(folder: Path, manifest: Mapping[str, Any], scores: bool) -> list[str]:
     """Return the code that tokenizes a conversation, or plain text if the model was trained on that."""
     if _has_chat(folder, manifest) and not (manifest.get("reward") or {}).get("labels"):
-        return _chat_inputs(arguments, scores)
+        return _chat_inputs(scores)
     if scores:
         return ['inputs = tokenizer("The text to score." + tokenizer.eos_token, return_tensors="pt")']
     return ['inputs = tokenizer("Once upon a time", return_tensors="pt")']
 
 
-def _chat_inputs(arguments: Mapping[str, Any], scores: bool) -> list[str]:
+def _chat_inputs(scores: bool) -> list[str]:
     options = [] if scores else ["add_generation_prompt=True"]
-    options += [f"{name}={value!r}" for name, value in arguments.items()]
     chat = f"chat = [{QUESTION}, {RESPONSE}]" if scores else f"chat = [{QUESTION}]"
     options += ["return_dict=True", 'return_tensors="pt"']
     return [chat, f"inputs = tokenizer.apply_chat_template(chat, {', '.join(options)})"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from rich.cells import cell_len
 
@@ -85,6 +86,15 @@ def show_closing(
             ending.append(line)
     for line in [*[""] * bool(above), *above, "", *lines, *recaps, *ending]:
         display.say(line)
+
+
+def describe_defaults(manifest: Mapping[str, Any]) -> str:
+    """Return what the saved chat template adds to a bare question, or ""."""
+    options = manifest.get("template_options") or {}
+    defaults = [f"{name}={value!r:.40}" for name, value in options.get("chat_template_kwargs", {}).items()]
+    if text := options.get("system_prompt"):
+        defaults.insert(0, f"the system prompt {text[:40] + '...' * (len(text) > 40)!r}")
+    return ", ".join(defaults)
 
 
 def name_warnings(warnings: Sequence[notices.Notice]) -> list[str]:

@@ -141,7 +141,9 @@ def as_recorded(bundle: TokenizerBundle, manifest: Mapping[str, Any]) -> Tokeniz
     """Restore the choices that depend on the run's data, which is not read again."""
     if manifest.get("template") == "none" and bundle.template.name != "none":  # a reward model for plain text
         bundle = bundle._replace(template=TEMPLATES["none"])
-    if (has_read := (manifest.get("template_options") or {}).get("has_read")) is not None:
+    options = manifest.get("template_options") or {}
+    bundle = bundle._replace(template=bundle.template._replace(shared_system=options.get("system_prompt", "")))
+    if (has_read := options.get("has_read")) is not None:
         bundle = bundle._replace(template=with_conversations_read(bundle.template, has_read))
     has_images = any(source.get("images") for source in manifest.get("data") or [])
     return bundle._replace(has_images=has_images, trained_on=manifest.get("trained_on"))

@@ -333,3 +333,23 @@ def test_a_template_file_and_its_arguments_are_inherited(tmp_path: Path) -> None
     assert shown(first, {"prompt": "a"}, "prompt")[0].endswith("</think>\n\n")
     with pytest.raises(ModelError, match=r"mine\.jinja"):
         resolve_template(str(file), None, tokenizer)
+
+
+@pytest.mark.parametrize(
+    ("columns", "lost"),
+    [
+        ({"system": "s"}, "a system message"),
+        ({"tools": [TOOL]}, "'tools'"),
+        ({"documents": [{"text": "d"}]}, "'documents'"),
+        ({"response": "b secret"}, "changes the text"),
+    ],
+)
+def test_a_row_of_which_the_template_loses_a_part_is_bad(columns, lost):
+    text = "m.content | replace('secret', '') | replace('  ', ' ')"
+    lenient = own("{% for m in messages if m.role != 'system' %}{{ " + text + " }};{% endfor %}")
+    strict = lenient._replace(strict_option="data.strict_template")
+    row = {"prompt": "a", "response": "b  c"}
+    assert shown(strict, row) == ["a;[b c;]"]
+    with pytest.raises(RowError, match=f"{lost}.*data.strict_template=false"):
+        rendered(strict, row | columns)
+    assert lost in rendered(lenient, row | columns).notes[0]

@@ -170,15 +170,16 @@ def test_rows_that_fail_in_tokenization_can_be_skipped(model, folder, images, st
     }
 
 
-def test_text_keeps_its_tokens_and_gets_a_warning_about_placeholders(model, folder):
+def test_a_placeholder_without_images_is_a_bad_row_or_text(model, folder):
     path = write_rows(folder, qa("org/app:1.2", "Run <image>"), qa(None, "<|image_pad|>"), qa(None))
-    found = model.prepare("sft", path)
+    assert model.prepare("sft", path, on_bad_row="skip").info[0]["dropped"] == {"an image mark without an image": 2}
+    found = model.prepare("sft", path, strict_template=False)
     assert found.info[0]["template_notes"] == {WITHOUT_IMAGE: 2}
     assert not {"images", "image_tokens", "images_digest"} & found.info[0].keys()
     assert found.train.images is None
     for stage in ("sft", "prompts"):
-        auto = model.prepare(stage, path)
-        ignored = model.prepare(stage, path, images="ignore", cache_dir=str(folder / "other"))
+        auto = model.prepare(stage, path, strict_template=False)
+        ignored = model.prepare(stage, path, images="ignore", strict_template=False, cache_dir=str(folder / "other"))
         assert (auto.digest, auto.entry.name) == (ignored.digest, ignored.entry.name)
 
 

@@ -1,4 +1,4 @@
-"""`data.system_prompt` is the default of the saved template, and later stages inherit it."""
+"""A run's system prompt and arguments are the defaults of its saved template, and later stages inherit them."""
 
 import json
 
@@ -13,10 +13,12 @@ from rlhf_cli.data.rows import DialogueRow, Message
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.save.chat_template import update_processor_templates
 from rlhf_cli.options.schema.data import PromptSourceConfig
+from rlhf_cli.reporting.closing import describe_defaults
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.chat_templates import TEMPLATES, with_template
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.handoff_models import Variant, write_model
-from tests.support.handoff_runs import ROWS, Project, notices_of
+from tests.support.handoff_runs import ROWS, Project
 from tests.support.stage_cases import compose, write_rows
 
 TEXT = "Say \"hi\" and 'bye'.\n{a} {{ 1 + 1 }} {% endif %} {# c #} }] \\n \\中文\t😀 <think> image\r\n"
@@ -121,20 +123,40 @@ def test_its_argument_stays_text(word, expected, tmp_path):
     assert compose("sft", words).config.data.system_prompt == expected
 
 
+def test_arguments_become_defaults_that_can_be_overridden_and_removed():
+    tokenizer = with_template("{{ persona | default('') | tojson }}" + TEMPLATES["forgets"])
+    original = tokenizer.chat_template
+    arguments = {"enable_thinking": False, "persona": {"name": TEXT, "age": [None, 1.5]}}
+    expected = rendered(tokenizer, ASKED, add_generation_prompt=True, **arguments)
+    trained(tokenizer, chat_template_kwargs=arguments | {"other": 1})
+    assert rendered(tokenizer, ASKED, add_generation_prompt=True) == expected
+    assert "</think>" not in rendered(tokenizer, ASKED, add_generation_prompt=True, enable_thinking=True)
+    assert resolved(tokenizer).arguments == arguments
+    trained(tokenizer, chat_template_kwargs=dict.fromkeys(arguments))
+    assert tokenizer.chat_template == original
+
+
+def test_a_misspelled_argument_is_an_error():
+    with pytest.raises(ConfigError, match=r"chat_template_kwargs.*'thinking'.*'enable_thinking'"):
+        resolved(with_template(TEMPLATES["forgets"]), chat_template_kwargs={"thinking": False})
+
+
 @pytest.mark.slow
-def test_a_later_stage_and_the_card_miss_the_system_message_of_all_rows(run_on_ranks, tmp_path):
+def test_the_system_message_of_all_rows_becomes_the_default(run_on_ranks, tmp_path):
+    def default_of(run):
+        return (
+            rendered(AutoTokenizer.from_pretrained(run / "model"), ASKED).partition("###Human")[0].removeprefix("<s>")
+        )
+
     project = Project(tmp_path, run_on_ranks)
     write_model(tmp_path / "base", Variant("rm", "eos"))
+    words = (f"model.path={tmp_path}/base", "data.template=hh")
     rows = [{"system": "be kind", "prompt": prompt, "response": chosen} for prompt, chosen, _ in ROWS]
     write_rows(tmp_path / "sft.jsonl", rows)
-    sft = project.run("sft", f"model.path={tmp_path}/base", "data.template=hh")
-    assert "data.system_prompt" in (sft / "model/README.md").read_text()
-    (warning,) = notices_of(project.run("dpo", f"model.path={sft}"), "other_format")
-    assert "data.system_prompt" in warning
-    told = project.run("dpo", f"model.path={sft}", "data.system_prompt=be kind", name="told")
-    assert not notices_of(told, "other_format")
-    assert "data.system_prompt" not in (told / "model/README.md").read_text().partition("```python")[2]
+    sft = project.run("sft", *words)
+    assert default_of(sft) == default_of(project.run("dpo", f"model.path={sft}")) == "be kind"
+    assert describe_defaults(read_manifest(sft)) == "the system prompt 'be kind'"
+    assert default_of(project.run("sft", *words, "data.system_prompt=''", name="private")) == ""
 
-    write_rows(tmp_path / "sft.jsonl", [*rows, rows[0] | {"system": "be brief"}])
-    mixed = project.run("sft", f"model.path={tmp_path}/base", "data.template=hh", name="mixed")
-    assert not notices_of(project.run("dpo", f"model.path={mixed}", name="after_mixed"), "other_format")
+    write_rows(tmp_path / "sft.jsonl", [rows[0], rows[0] | {"system": "be brief"}, *rows])
+    assert default_of(project.run("sft", *words, name="mixed")) == ""

@@ -182,9 +182,13 @@ def test_the_method_is_the_one_that_ran(stage, config, method, tmp_path):
 
 @pytest.mark.parametrize(("family", "adds_bos"), [("llama", True), ("mistral3", False)])
 def test_the_example_runs_and_gives_the_tokens_of_training(family, adds_bos, tmp_path):
-    options = {"chat_template_kwargs": {"brief": True, "persona": "private-text"}, "add_special_tokens": adds_bos}
+    options = {
+        "chat_template_kwargs": {"persona": "private-text"},
+        "system_prompt": "private-text",
+        "add_special_tokens": adds_bos,
+    }
     folder = write_published(finished(tmp_path, {}, stage="sft", template_options=options) / "model", family)
-    edit(folder / "tokenizer_config.json", chat_template="<s>" * adds_bos + "{% if brief %}<|im_start|>{% endif %}")
+    edit(folder / "tokenizer_config.json", chat_template="<s>" * adds_bos + "<|im_start|>")
     backend = Tokenizer.from_file(str(folder / "tokenizer.json"))
     backend.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", BOS)])
     backend.save(str(folder / "tokenizer.json"))

@@ -36,7 +36,7 @@ READING = 9
 BESIDE_TOKENS = {
     *("path", "eval_path", "split", "eval_split", "revision", "filters", "weights", "packing", "cache_dir"),
     *("template", "system_prompt", "chat_template_kwargs", "add_special_tokens", "max_row_mb", "num_held_out"),
-    *("cell_types", "images", "image_dir", "image_urls", "max_image_megapixels"),
+    *("cell_types", "images", "image_dir", "image_urls", "max_image_megapixels", "strict_template"),
 }
 
 Columns = dict[str, np.ndarray]
@@ -69,6 +69,7 @@ def entry_path(cache_dir: str | None, content: dict[str, Any], template: Templat
     if times := printed_times(template):
         digest += "-" + blake2b(json.dumps(times).encode(), digest_size=8).hexdigest()
     variant = "_unmarked" if template.drops_marks else ""
+    variant += "_strict" if template.strict_option else ""
     return cache_root(cache_dir) / f"{digest}-{READING}{variant}"
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from hashlib import blake2b
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import Any
 
-from rlhf_cli.common.notices import notify
+from rlhf_cli.data.read.sources import paths_of
 from rlhf_cli.data.render.builtin_templates import NONE, PROMPTS, TRANSCRIPTS, TURNS, Template
-from rlhf_cli.data.rows import Message
+from rlhf_cli.data.rows import DOCUMENTS, TEMPLATE_ARGUMENTS, TOOLS, Message
+from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema.data import TemplatedSourceConfig
 
 Info = Mapping[str, Any]  # see Source.as_info
@@ -21,63 +21,60 @@ def conversation_kind(messages: Sequence[Message]) -> str:
     return TURNS if any(message.role != "assistant" for message in messages[1:]) else PROMPTS
 
 
-def system_digest(text: str) -> str:
-    """Identify a system message without storing it, since it may be private."""
-    return blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).hexdigest()
+def conversation_shape(messages: Sequence[Message], columns: Mapping[str, Any]) -> Hashable:
+    """Return what decides whether a template renders all of a prompt, so that one prompt of each shape can be tried."""
+    parts = tuple((message.role, len(message.tool_calls), bool(message.images)) for message in messages)
+    return (
+        parts,
+        conversation_kind(messages),
+        *(bool(columns.get(name)) for name in (TOOLS, DOCUMENTS, TEMPLATE_ARGUMENTS)),
+    )
 
 
 def missing_marks(template: Template, kinds: Collection[str], key: str) -> str | None:
-    """Return a warning if `none` gives conversations a form that the model has never read. `key` sets the template."""
-    if template.jinja != NONE:
+    """Return the problem if `none` gives conversations a form that the model has not read. `key` sets the template."""
+    if template.jinja != NONE or not template.strict_option:
         return None
     kinds = _as_rendered(template, kinds)
+    accept = f"set {template.strict_option}=false to accept this"
     if template.has_read == (TRANSCRIPTS,) and kinds - {TRANSCRIPTS}:
         return (
             "the model was trained on Human/Assistant transcripts, but it has no chat template, so other conversations"
-            f" lack these marks. Set {key}=transcript"
+            f" would lack these marks. Set {key}=transcript, or {accept}"
         )
     if TURNS in kinds and TURNS not in template.has_read:
         return (
-            "the turns of conversations are joined without any marks, because the model has no chat template. Train it"
-            f" with one in `rlhf sft` or `rlhf rm`, or set {key}=none to accept this"
+            "the turns of conversations would be joined without any marks, because the model has no chat template."
+            f" Train it with one in `rlhf sft` or `rlhf rm`, or {accept}"
         )
     return None
 
 
-def warn_of_other_format(data: TemplatedSourceConfig, template: Template, infos: Sequence[Info]) -> None:
-    """Warn of each source whose conversations lack marks or a system prompt, unless the user has chosen that."""
-    for info in _with_conversations(infos):
-        problem = missing_marks(template, info["conversations"], "data.template")
-        if problem and data.template == "auto":
-            notify("other_format", f"data: {info['path']}: {problem}")
-        if template.row_system and data.system_prompt is None and "system_digests" not in info:
-            notify(
-                "other_format",
-                f"data: {info['path']}: no row has a system message, but the model was trained with the same one in"
-                " every row. Set data.system_prompt to that text, or to '' to accept this",
-            )
+def check_marks(data: TemplatedSourceConfig, template: Template, infos: Sequence[Info]) -> None:
+    """Raise DataError for a source whose conversations would lack marks, unless the user has chosen that."""
+    for info in _with_conversations(infos) if data.template == "auto" else ():
+        if problem := missing_marks(template, info["conversations"], "data.template"):
+            raise DataError(f"{info['path']}: {problem}")
+
+
+def check_episode_marks(data: TemplatedSourceConfig, template: Template) -> None:
+    """`check_marks` for the turns that an environment adds."""
+    check_marks(data, template, [{"path": "environment", "conversations": [TURNS]}])
 
 
 def trained_template(data: TemplatedSourceConfig, template: Template, infos: Sequence[Info]) -> Template:
     """Return the template to record and to save for a model that is trained on these sources."""
-    sources = _with_conversations(infos)
-    digests = {digest for info in sources for digest in info.get("system_digests", [""])}
-    if sources:
-        is_needed = len(digests) == 1 and digests != {system_digest(template.system_prompt)}
-        template = template._replace(row_system=digests.pop() if is_needed else "")
+    shared = {info.get("shared_system", "") for info in _with_conversations(infos[: len(paths_of(data.path))])}
+    if len(shared) == 1 and data.system_prompt is None:
+        template = template._replace(shared_system=shared.pop())
     if template.jinja != NONE:
         return template
+    sources = _with_conversations(infos)
     kinds = _as_rendered(template, {kind for info in sources for kind in info["conversations"]})
     kinds |= set(template.has_read)
     if data.template == "none" and any("conversation" in info["formats"] for info in sources):
         kinds.add(TURNS)  # the user has chosen to join messages, however few
     return with_conversations_read(template, kinds)
-
-
-def warn_of_joined_episodes(data: TemplatedSourceConfig, template: Template) -> None:
-    """Warn if the turns that an environment adds would lack marks, unless the user has chosen that."""
-    if data.template == "auto" and (problem := missing_marks(template, [TURNS], "data.template")):
-        notify("other_format", f"environment: {problem}")
 
 
 def with_conversations_read(template: Template, kinds: Collection[str]) -> Template:

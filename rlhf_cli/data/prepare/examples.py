@@ -22,7 +22,7 @@ from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
 from rlhf_cli.data.parse.images import IGNORE, FileImages, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
 from rlhf_cli.data.parse.tokenized import parse_tokenized
-from rlhf_cli.data.prepare.conversations import conversation_kind, system_digest
+from rlhf_cli.data.prepare.conversations import conversation_kind
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.prepare.tokenized import trains_on_ids
 from rlhf_cli.data.read.image_files import ImageFiles
@@ -92,13 +92,13 @@ class Example:
 
     @cached_property
     def outline(self) -> tuple[str, str] | None:
-        """The kind of its conversation and the digest of its system message, or "" without one. None for a text."""
+        """The kind of its conversation and the text of its system message, or "" without one. None for a text."""
         text = self.texts[0]
         if not (isinstance(text, rows.DialogueRow) and text.messages):
             return None
         first = text.messages[0]
-        has_system = first.role in ("system", "developer")
-        return conversation_kind(text.messages), system_digest(first.content) if has_system else ""
+        has_system = first.role in ("system", "developer") and not first.images
+        return conversation_kind(text.messages), first.content if has_system else ""
 
     @cached_property
     def size(self) -> int:

@@ -19,6 +19,7 @@ from rlhf_cli.data.prepare.examples import Example
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.prepare.workers import map_chunks
 from rlhf_cli.data.read.sources import Source, estimated_rows, raise_unless_skipped
+from rlhf_cli.data.render.renderer import DROPS_SYSTEM
 from rlhf_cli.data.render.score_token import (
     OWN_TOKEN,
     ScoreToken,
@@ -119,7 +120,8 @@ class Tokenization:
             stats.images += max(map(len, example.spans))
             stats.image_tokens += sum(span.num_tokens for spans in example.spans for span in spans)
         if example.outline is not None:
-            stats.add_conversation(*example.outline)
+            kind, system = example.outline
+            stats.add_conversation(kind, "" if DROPS_SYSTEM in notes else system)
         for note in notes:
             stats.template_notes[note] += 1
         return None

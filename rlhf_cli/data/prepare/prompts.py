@@ -30,7 +30,7 @@ from rlhf_cli.data.parse.cells import report_types, with_label
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
-from rlhf_cli.data.prepare.conversations import warn_of_other_format
+from rlhf_cli.data.prepare.conversations import check_marks
 from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, read_examples
 from rlhf_cli.data.prepare.held_out import FEWEST_ROWS
 from rlhf_cli.data.prepare.images import require_processor, watching
@@ -160,7 +160,7 @@ def prepare_prompts(
     if has_evaluation and not eval_prompts:
         raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
     report_stats(infos, report, "data.max_prompt_length", reader.limit)
-    warn_of_other_format(data, template, infos)
+    check_marks(data, template, infos)
     if tools is not None:
         report_types(infos, "the environment")
     entries = table.index["source"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -11,6 +12,7 @@ import numpy as np
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.read.sources import paths_of, reject_unless_skipped
+from rlhf_cli.data.render.loss_mask import HARMLESS_NOTES
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, SourceConfig, TrainingSourceConfig, flatten, to_dict
@@ -47,7 +49,8 @@ def report_stats(infos: Sequence[Info], report: Report, key: str, limit: int) ->
         counts = chain(info["dropped"].items(), info["overlong"].items())
         report(line + "".join(f"; {SHOWN_REASONS.get(reason, reason)}: {count}" for reason, count in counts))
         for note, count in info.get("template_notes", {}).items():
-            notify("suspect_data", f"data: {info['path']}: {count} rows: {note}")
+            tell = report if note in HARMLESS_NOTES else partial(notify, "suspect_data")
+            tell(f"data: {info['path']}: {count} rows: {note}")
         _report_overlong(info, report, key, limit)
         warn_of_skipped_rows(info)
 

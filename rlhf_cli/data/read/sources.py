@@ -83,7 +83,7 @@ class SourceStats:
         warnings: Remarks of the reader, such as a repeated header, by subject.
         template_notes: Number of rows for each remark about the chat template.
         conversations: The kinds of conversations among the kept rows; see `conversation_kind`.
-        system_digests: Of their first two different system messages, with "" for a conversation that has none.
+        shared_system: The system message that all of them have, or "".
     """
 
     formats: list[str] = field(default_factory=list)
@@ -105,13 +105,12 @@ class SourceStats:
     warnings: dict[str, str] = field(default_factory=dict)
     template_notes: Counter[str] = field(default_factory=Counter)
     conversations: list[str] = field(default_factory=list)
-    system_digests: list[str] = field(default_factory=list)
+    shared_system: str = ""
 
-    def add_conversation(self, kind: str, system_digest: str) -> None:
+    def add_conversation(self, kind: str, system: str) -> None:
+        self.shared_system = system if not self.conversations or system == self.shared_system else ""
         if kind not in self.conversations:
             self.conversations.append(kind)
-        if system_digest not in self.system_digests and len(self.system_digests) < 2:
-            self.system_digests.append(system_digest)
 
 
 @dataclass
@@ -209,11 +208,9 @@ class Source:
         if not trained:
             del info["trained_tokens"]
         of_images = ("images", "image_tokens", "images_digest")
-        for name in (*of_images, "skipped", "longest", "cell_types", "warnings", "template_notes"):
+        for name in (*of_images, "skipped", "longest", "cell_types", "warnings", "template_notes", "shared_system"):
             if not info[name]:
                 del info[name]
-        if not any(info["system_digests"]):
-            del info["system_digests"]
         if self.hub_id is not None and (commit := hub.commit_of(self.hub)):
             info["commit"] = commit
         return info

@@ -22,7 +22,7 @@ class Template(NamedTuple):
 
     Attributes:
         name: A built-in name, "tokenizer" or "file".
-        jinja: The source, without the statements for BOS and the system prompt, so that it is the same in every stage.
+        jinja: The source, without the statements for BOS and the defaults, so that it is the same in every stage.
         stop: Strings other than EOS that end a response.
         arguments: Variables for the template, such as `enable_thinking`.
         add_special_tokens: Add the BOS and EOS tokens that the template does not render itself.
@@ -30,8 +30,8 @@ class Template(NamedTuple):
         drops_marks: `none` joins the turns of a transcript without their marks, for a model that was trained so.
         bos_text: The text of the BOS statement that the source had, if any.
         system_prompt: For conversations that do not start with a system message.
-        row_system: The digest of the system message that every conversation had in the model's training, unless that
-            was the default one.
+        shared_system: The system message of every training conversation. It is saved in place of `system_prompt`.
+        strict_option: The option that rejects rows of which the template loses a part; "" if they are accepted.
         has_read: For `none`, the kinds of conversations that the model was trained on without a template.
     """
 
@@ -44,8 +44,9 @@ class Template(NamedTuple):
     drops_marks: bool = False
     bos_text: str = ""
     system_prompt: str = ""
-    row_system: str = ""
+    shared_system: str = ""
     has_read: tuple[str, ...] = ()
+    strict_option: str = ""
 
     def __hash__(self) -> int:
         return hash((self.name, self.jinja))
@@ -68,6 +69,10 @@ class Template(NamedTuple):
         """The template for a model that was trained on transcripts without their marks."""
         return self._replace(drops_marks=self.jinja == NONE)
 
+    def as_saved(self) -> Template:
+        """The template with the system prompt that the trained model gets."""
+        return self._replace(system_prompt=self.shared_system or self.system_prompt)
+
     @property
     def identity(self) -> tuple[Any, ...]:
         """Its part of the digest of tokenized data. `drops_marks` is a variant of the parser, and not in it."""
@@ -82,8 +87,8 @@ class Template(NamedTuple):
             options[KEEPS_TRANSCRIPTS] = True
         if self.jinja == NONE:
             options["has_read"] = list(self.has_read)
-        if self.row_system:
-            options["row_system"] = self.row_system
+        if system_prompt := self.as_saved().system_prompt:
+            options["system_prompt"] = system_prompt
         return {"template": self.name, "template_options": options}
 
 

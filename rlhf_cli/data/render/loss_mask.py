@@ -14,6 +14,7 @@ from typing import NamedTuple
 from rlhf_cli.data.render.builtin_templates import TRANSCRIPT
 from rlhf_cli.data.render.renderer import MARK, Renderer, TemplateRefusal, Tools
 from rlhf_cli.data.render.turns import (
+    CHANGED_TEXT,
     INSERTED_REASONING,
     Turn,
     prompt_text,
@@ -32,6 +33,7 @@ EMPTY_PROMPT = "the prompt is empty"
 GREETING = "an assistant message before the first user message is not trained: the chat template has no prompt for it"
 SEVERAL = "split into several sequences, because earlier turns look different in later prompts"
 REASONING_NOT_SCORED = "the chat template drops reasoning, so the reward model does not see it"
+HARMLESS_NOTES = (SEVERAL, INSERTED_REASONING)  # the row is trained as it was meant
 
 
 class Segment(NamedTuple):
@@ -109,6 +111,8 @@ def training_segments(
             sequences.append(conversation.all_trained(text, spans, last))
         else:
             sequences.append(_segments(text, spans, {*earlier, last}))
+    if CHANGED_TEXT in conversation.notes:
+        renderer.loses(CHANGED_TEXT)
     if len(sequences) > 1:
         conversation.notes.append(SEVERAL)
     return conversation.rendered(sequences[::-1])._replace(ends=ends)

@@ -28,6 +28,7 @@ Tools = Sequence[Mapping[str, Any]] | None
 Chat = list[dict[str, Any]]
 
 MARK = r"<[^<>\s]+>|\[[A-Z_/]+\]|\[\|\w+\|\]"  # a control token: <|im_end|>, [/THINK], [|endofturn|]
+DROPS_SYSTEM = "the chat template drops a system message"
 DROPPED_MARKS = (
     "a transcript loses Human: and Assistant:, because this model was trained without them"
     " (a new run on a copy of model/ keeps them)"
@@ -146,13 +147,24 @@ class Renderer:
     def refusal(self, problem: str) -> TemplateRefusal:
         return TemplateRefusal(f"the chat template ({self.template.name}) {problem}")
 
+    def loses(self, note: str, advice: str = "choose another template") -> str:
+        """Return the note for a part of a row that is lost. Raises TemplateRefusal unless the user accepts that."""
+        if option := self.template.strict_option:
+            raise TemplateRefusal(f"{note}; {advice}, or set {option}=false to accept this")
+        return note
+
     def check(self, messages: Sequence[Message], tools: Tools) -> list[str]:
         """Warnings about the parts of a conversation that the template ignores.
 
         Raises:
-            TemplateRefusal: It would drop a tool call or a tool result.
+            TemplateRefusal: It would drop a tool call or a tool result; see also `loses`.
         """
-        notes = list(self._argument_notes)
+        notes = [
+            self.loses(f"the chat template drops the column {name!r}")
+            if name == DOCUMENTS
+            else f"the chat template does not read the argument {name!r} of chat_template_kwargs"
+            for name in self.unread_arguments
+        ]
         advice = "use a model whose template supports them, or set data.template=chatml_tools"
         for number, message in enumerate(messages):
             if message.tool_calls and self.call_style is None:
@@ -165,11 +177,11 @@ class Renderer:
                 continue
             if message.role not in ("system", "developer"):
                 raise self.refusal(f"does not render messages with the role {message.role!r}; {advice}")
-            notes.append("the chat template ignores a system message")
+            notes.append(self.loses(DROPS_SYSTEM, "put its text into the user's message"))
         if self.template.drops_marks and any(message.written for message in messages):
             notes.append(DROPPED_MARKS)
         if tools and not self.renders_tools:
-            notes.append("the chat template ignores the column 'tools' (data.template=chatml_tools renders it)")
+            notes.append(self.loses("the chat template drops the column 'tools'", "use one such as chatml_tools"))
         return notes
 
     @cached_property
@@ -314,15 +326,9 @@ class Renderer:
         return self._roles[role, is_first]
 
     @cached_property
-    def _argument_notes(self) -> list[str]:
+    def unread_arguments(self) -> list[str]:
         source = self.template.jinja + (self.template.tool_use_jinja or "")
-        unread = [name for name in self.arguments if not re.search(rf"\b{re.escape(name)}\b", source)]
-        return [
-            f"the chat template ignores the column {name!r}"
-            if name == DOCUMENTS
-            else f"the chat template does not read the argument {name!r} of chat_template_kwargs"
-            for name in unread
-        ]
+        return [name for name in self.arguments if not re.search(rf"\b{re.escape(name)}\b", source)]
 
     @cached_property
     def frame(self) -> Frame:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS, Template, without_bos
+from rlhf_cli.data.render.defaults import default_statements, without_defaults
 from rlhf_cli.data.render.renderer import ANSWER, ASKED, renderer_for
 from rlhf_cli.data.render.score_token import OWN_TOKEN, ScoreToken, tokenize_scored
-from rlhf_cli.data.render.system_prompt import system_statement, without_system_prompt
 from rlhf_cli.data.render.templates import DIALOGUE, UNUSED
 from rlhf_cli.data.render.tokenize import make_encoder, tokenize_rows
 from rlhf_cli.data.rows import DialogueRow, Message, RowError
@@ -17,6 +17,7 @@ USED_IN_TRAINING = ("default", "tool_use", DIALOGUE)  # among the named template
 
 def saved_template(template: Template, tokenizer: Any, token: ScoreToken | None = None) -> str | dict[str, str] | None:
     """Return the saved tokenizer's `chat_template`. `token` is the scored token of a reward model."""
+    template = template.as_saved()
     if template.name == "none" and not (tokenizer.chat_template or template.system_prompt):
         return None
     is_own = template.name == "tokenizer"
@@ -25,10 +26,10 @@ def saved_template(template: Template, tokenizer: Any, token: ScoreToken | None 
         saved = token.saved_templates(template, tokenizer.special_tokens_map) or saved
     is_left_to_processor = is_own and "image" in template.jinja and not template.bos_text  # as in LLaVA
     bos = "" if is_left_to_processor else bos_statement(template, tokenizer, token)
-    statements = bos + system_statement(template, tokenizer.special_tokens_map)
+    statements = bos + default_statements(template, tokenizer.special_tokens_map)
 
     def as_saved(jinja: str) -> str:
-        return statements + without_bos(without_system_prompt(jinja))
+        return statements + without_bos(without_defaults(jinja))
 
     if isinstance(saved, str):
         return as_saved(saved)

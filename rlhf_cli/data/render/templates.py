@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -17,6 +18,7 @@ from rlhf_cli.data.render.builtin_templates import (
     Template,
     without_bos,
 )
+from rlhf_cli.data.render.defaults import saved_arguments, saved_system_prompt, without_defaults
 from rlhf_cli.data.render.renderer import (
     ANSWER,
     ASKED,
@@ -29,7 +31,6 @@ from rlhf_cli.data.render.renderer import (
     TemplateRefusal,
     renderer_for,
 )
-from rlhf_cli.data.render.system_prompt import saved_system_prompt, without_system_prompt
 from rlhf_cli.data.render.turns import join_prefills
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, ModelError, Problem, within
@@ -41,6 +42,7 @@ DIALOGUE = "dialogue"  # a reward model's tokenizer keeps the template itself un
 UNUSED = "unused"  # a reward model that was trained without a template keeps its base's under this name
 FILE = "file"  # the name of a template that was read from a file; the run saves it with its tokenizer
 TEXT_FORMATS = ("text_only", "tokenized", "labelled")
+OPTIONAL_VARIABLE = re.compile(r"(?<![.\w])(\w+)(?: is (?:not )?(?:un)?defined| ?\| ?default)")
 ADVICE = f"set data.template to one of {', '.join(TEMPLATES)}, or to a .jinja file"
 
 
@@ -71,21 +73,24 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
 
     Raises:
         ModelError: The template does not exist or does not work.
-        ConfigError: A template argument has a reserved name, or the template takes no system prompt.
+        ConfigError: A template argument has a reserved or a misspelled name, or the template takes no system prompt.
     """
     choice = options if isinstance(options, str) else options.template
     stored: Mapping[str, Any] = {"template": manifest} if isinstance(manifest, str) else manifest or {}
     stored_name = stored.get("template")
-    template = _split_off_system_prompt(_chosen_template(choice, stored_name, tokenizer), tokenizer)
+    template = _split_off_defaults(_chosen_template(choice, stored_name, tokenizer), tokenizer)
     template = _split_off_bos(template, tokenizer)
     if (system_prompt := getattr(options, "system_prompt", None)) is not None:
         template = template._replace(system_prompt=system_prompt)
 
-    arguments: dict[str, Any] = {}
+    if getattr(options, "strict_template", False):
+        template = template._replace(strict_option="data.strict_template")
+
+    arguments = template.arguments or {}
     add_special_tokens = template.is_builtin or bool(template.bos_text)
     if stored_name == template.name or (stored_name, template.name) == (FILE, "tokenizer"):
         inherited = stored.get("template_options") or {}
-        arguments = inherited.get("chat_template_kwargs", {})
+        arguments = arguments | inherited.get("chat_template_kwargs", {})
         add_special_tokens = inherited.get("add_special_tokens", True)  # always so before the option existed
     if not isinstance(options, str):
         merged = arguments | options.chat_template_kwargs
@@ -99,6 +104,8 @@ def resolve_template(options: TemplateChoice, manifest: Mapping[str, Any] | str 
     template = _with_stop(as_trained(template, stored), tokenizer)
     if template.system_prompt:
         _check_system_prompt(template, tokenizer)
+    if template.strict_option:
+        _check_spelling(template, tokenizer)
     return template
 
 
@@ -118,7 +125,6 @@ def _chosen_template(choice: str, stored_name: str | None, tokenizer: Any) -> Te
 def as_trained(template: Template, manifest: Mapping[str, Any]) -> Template:
     """Add what the manifest of the model's run tells about the conversations that it was trained on."""
     options = manifest.get("template_options") or {}
-    template = template._replace(row_system=options.get("row_system", template.row_system))
     if manifest.get("template") != "none":
         return template
     template = template._replace(has_read=tuple(options.get("has_read", [PROMPTS])))
@@ -150,18 +156,28 @@ def _tokenizer_template(tokenizer: Any, is_chosen: bool = False) -> Template:
     return Template("tokenizer", jinja, tool_use_jinja=named.get("tool_use"))
 
 
-def _split_off_system_prompt(template: Template, tokenizer: Any) -> Template:
-    """The model's system prompt also applies to another template, but not to raw text."""
+def _split_off_defaults(template: Template, tokenizer: Any) -> Template:
+    """Unlike its arguments, the model's system prompt also applies to another template, but not to raw text."""
     system_prompt = saved_system_prompt(template.jinja)
     if tokenizer.chat_template and not system_prompt:
         named = tokenizer.chat_template
         saved = named if isinstance(named, str) else named.get(DIALOGUE) or named.get("default", "")
         system_prompt = saved_system_prompt(saved) if template.jinja != NONE or saved.endswith(NONE) else ""
     return template._replace(
-        jinja=without_system_prompt(template.jinja),
-        tool_use_jinja=template.tool_use_jinja and without_system_prompt(template.tool_use_jinja),
+        jinja=without_defaults(template.jinja),
+        tool_use_jinja=template.tool_use_jinja and without_defaults(template.tool_use_jinja),
+        arguments=saved_arguments(template.jinja),
         system_prompt=system_prompt,
     )
+
+
+def _check_spelling(template: Template, tokenizer: Any) -> None:
+    """An unread argument may be meant for another model's template, unless this one takes one of a similar name."""
+    unset = set(OPTIONAL_VARIABLE.findall(template.jinja)) - {*(template.arguments or {}), *RESERVED_ARGUMENTS}
+    for name in renderer_for(template, tokenizer.special_tokens_map).unread_arguments:
+        if meant := get_close_matches(name, sorted(unset), n=1):
+            problem = f"the chat template ({template.name}) does not read {name!r}; rename it to {meant[0]!r}"
+            raise ConfigError(Problem("data.chat_template_kwargs", problem))
 
 
 def _check_system_prompt(template: Template, tokenizer: Any) -> None:

@@ -139,7 +139,7 @@ def tokenize_rows(
             if expander is not None and isinstance(row, DialogueRow) and images_in(row.messages):
                 results.append(_with_images(encoder, expander, row, found, tokens, purpose))
             else:
-                results.append(EncodedRow(tokens, found.notes + _stray_image_notes(encoder, row, tokens)))
+                results.append(EncodedRow(tokens, found.notes + _stray_image_notes(encoder, template, row, tokens)))
         except RowError as error:
             results.append(error)
     return results
@@ -191,14 +191,19 @@ def _with_images(
     return EncodedRow(masked, rendered.notes, tuple(spans))
 
 
-def _stray_image_notes(encoder: Encoder, row: TrainingRow, sequences: list[Tokens]) -> tuple[str, ...]:
-    """Warn of image tokens in a row without images. Raises RowError instead if other rows have images."""
+def _stray_image_notes(
+    encoder: Encoder, template: Template, row: TrainingRow, sequences: list[Tokens]
+) -> tuple[str, ...]:
+    """Raise RowError for image tokens in a row without images, or return a note if the user accepts them."""
     reserved = () if encoder.processor is None else encoder.processor.reserved_ids()
     if not reserved:
         return ()
     is_missing = has_placeholder(row)
     if not (is_missing or any((ids == token).any() for ids, _ in sequences for token in reserved)):
         return ()
+    if not encoder.has_images and template.strict_option:
+        advice = f"{WITHOUT_IMAGE}. To read it as text, set {template.strict_option}=false"
+        raise RowError(row.source, "an image mark without an image", advice)
     if not encoder.has_images:
         return (WITHOUT_IMAGE,)
     if is_missing:

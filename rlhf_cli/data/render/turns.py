@@ -10,7 +10,7 @@ from rlhf_cli.data.render.renderer import ANSWER, MARK, THINK, ReasoningBlock, R
 from rlhf_cli.data.rows import Message
 
 INSERTED_REASONING = "the chat template drops reasoning; it is trained anyway, directly after the generation prompt"
-CHANGED_TEXT = "the chat template changes or drops the text of a response"
+CHANGED_TEXT = "the chat template changes the text of a response"
 # Text in the chat format of a well-known model family: it starts a turn, and later ends one or starts the response.
 RENDERED = re.compile(
     r"\s*(?:<s>|<bos>|<\|begin_of_text\|>|<｜begin▁of▁sentence｜>)?\s*"
@@ -173,7 +173,8 @@ def _turn(renderer: Renderer, history: Sequence[Message], response: Message, too
         )
     elif text is None or not _has_thought(renderer, text, response, thought):
         text, notes = _with_reasoning(renderer, history, response, tools, prompt, thought)
-    if (response.content if thought is None else thought.answer).strip() not in text:
+    content = (response.content if thought is None else thought.answer).strip()
+    if content not in text and "".join(content.split()) not in "".join(text.split()):  # whitespace may differ
         notes += (CHANGED_TEXT,)
     return Turn(prompt, text, thought is not None and bool(thought.reasoning), notes)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rlhf_cli.common.files import write_text
 from rlhf_cli.data.render.builtin_templates import without_bos
-from rlhf_cli.data.render.system_prompt import saved_system_prompt, with_system_prompt, without_system_prompt
+from rlhf_cli.data.render.defaults import saved_arguments, saved_system_prompt, with_defaults, without_defaults
 from rlhf_cli.models.save.base import (
     PROCESSOR_FILES,
     PROCESSOR_TEMPLATE,
@@ -66,11 +66,12 @@ def update_processor_templates(base: Path, directory: Path) -> None:
         return
     is_same = _sources(stored_templates(base)) == _sources(templates)
     system_prompt = saved_system_prompt(templates[DEFAULT])
+    arguments = saved_arguments(templates[DEFAULT])
     for path in find_files(directory, (PROCESSOR_TEMPLATE, *PROCESSOR_FILES)):
         own = read_settings(path).get(KEY)
         if not own or (is_same and not isinstance(own, str)):
             continue
-        jinja = with_system_prompt(own, system_prompt) if is_same else templates[DEFAULT]
+        jinja = with_defaults(own, system_prompt, arguments) if is_same else templates[DEFAULT]
         if jinja != own:
             with edited(path) as settings:
                 settings[KEY] = jinja
@@ -78,4 +79,4 @@ def update_processor_templates(base: Path, directory: Path) -> None:
 
 def _sources(templates: dict[str, str]) -> dict[str, str]:
     """The templates without our statements. A processor adds BOS itself."""
-    return {name: without_bos(without_system_prompt(jinja)) for name, jinja in templates.items()}
+    return {name: without_bos(without_defaults(jinja)) for name, jinja in templates.items()}

@@ -12,8 +12,8 @@ from functools import cache
 from typing import Any
 
 from rlhf_cli.data.prepare.images import has_media
+from rlhf_cli.data.render.defaults import without_defaults
 from rlhf_cli.data.render.renderer import renderer_for
-from rlhf_cli.data.render.system_prompt import without_system_prompt
 from rlhf_cli.data.render.templates import Template, TemplateChoice, resolve_template
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.save.chat_template import ChatTemplate, named_templates
@@ -56,7 +56,7 @@ def resolve_model_template(
 
 
 def _renders_images(template: ChatTemplate) -> bool:
-    return any("image" in without_system_prompt(jinja) for jinja in named_templates(template).values())
+    return any("image" in without_defaults(jinja) for jinja in named_templates(template).values())
 
 
 def _reads_images(processor: Processor) -> bool:

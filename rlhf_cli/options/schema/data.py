@@ -114,7 +114,7 @@ class TemplatedSourceConfig(SourceConfig):
     system_prompt: str | None = opt(
         None,
         "system message of every conversation without its own, saved as the default of the model's chat template;"
-        " null = keep the model's default; '' = remove it",
+        " null = keep the model's default, or save the one that all rows share; '' = remove it",
     )
     chat_template_kwargs: dict[str, Any] = opt(
         {},
@@ -126,6 +126,12 @@ class TemplatedSourceConfig(SourceConfig):
         "add the BOS and EOS tokens that the chat template omits; null = as in the model's run, else only for built-in"
         " templates, and with images if the processor adds BOS",
         before=True,
+    )
+    strict_template: bool = opt(
+        True,
+        "reject a row if the chat template would drop or change a part of it, or join its turns without marks; false ="
+        " use what the template renders",
+        before=False,
     )
 
     def check(self) -> Iterator[Problem]:

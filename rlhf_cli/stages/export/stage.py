@@ -20,6 +20,7 @@ from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportConfig, ExportTargetConfig, to_dict
+from rlhf_cli.reporting.closing import describe_defaults
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.runs import manifest
@@ -91,6 +92,8 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     rows = [*_check_rows(record["checks"]), ("output", str(output))]
     projector = {"projector": record["projector"]} if record.get("projector") else {}
     rows += projector.items()
+    if defaults := describe_defaults(source.template.manifest_entries):
+        rows.append(("template's defaults", defaults))
     if (kept := record["metrics"].get(KEPT_FRACTION)) is not None:
         rows.append(("merging kept", f"{kept:.1%} of the adapter's change to the weights"))
         warn_of_lost_change(kept, source.found.named, KEEPS_ADAPTER[settings.format])

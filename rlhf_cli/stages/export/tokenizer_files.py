@@ -1,22 +1,18 @@
 """Make the tokenizer files of an export give the prompts of training without the run's manifest.
 
-A run's template arguments are recorded in the manifest, which other programs do not read. So they become the first
-statements of the exported template. It is rebuilt, which also gives BOS to a model that was saved without it.
+The template is rebuilt, which gives BOS and the run's arguments to a model that was saved without them.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 
 from rlhf_cli.common.notices import fail_result
 from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS
+from rlhf_cli.data.render.defaults import assignment, default_statements, with_defaults, without_defaults
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.saved_template import bos_statement
-from rlhf_cli.data.render.system_prompt import system_statement, with_system_prompt, without_system_prompt
 from rlhf_cli.models.save.base import PROCESSOR_FILES, PROCESSOR_TEMPLATE, TOKENIZER_CONFIG, edited, find_files
 from rlhf_cli.models.save.chat_template import DEFAULT, replace_templates
 from rlhf_cli.models.save.response_template import update_response_template
@@ -27,14 +23,11 @@ from rlhf_cli.stages.export.source import Source
 
 def prepare_for_transformers(source: Source, folder: Path) -> list[str]:
     """Write the template for transformers and vLLM, where a request can override its arguments. Returns warnings."""
-    lines = [
-        f"{{% if {name} is not defined %}}{_assignment(name, value)}{{% endif %}}"
-        for name, value in (source.template.arguments or {}).items()
-    ]
     if source.template.name == "none" and not source.tokenizer.chat_template:
         return []
     bos = bos_statement(source.template, source.tokenizer)
-    _write_templates(source, folder, bos, lines, keep_images=source.template.name == "tokenizer")
+    defaults = default_statements(source.template, source.tokenizer.special_tokens_map)
+    _write_templates(source, folder, bos + defaults, keep_images=source.template.name == "tokenizer")
     update_response_template(folder, source.tokenizer)
     tokenizer = load_tokenizer(folder, trust_remote_code=source.settings.trust_remote_code)
     served = source.served_prompts()
@@ -55,10 +48,12 @@ def prepare_for_converter(source: Source, folder: Path) -> None:
     arguments = dict(source.template.arguments or {})
     if source.stop_id != source.encoder.eos_id:  # the stop token becomes the file's EOS token
         arguments["eos_token"] = tokenizer.eos_token
-    lines = [_assignment(name, value) for name, value in arguments.items()]
+    lines = [assignment(name, value) for name, value in arguments.items()]
     lines += [f"{{% set {name} = not_set_in_training %}}" for name in _unwanted_server_arguments(source)]
     bos = bos_statement(source.template, tokenizer) and BOS_STATEMENTS[""]  # llama.cpp adds SentencePiece's space
-    _write_templates(source, folder, bos, lines)
+    system = default_statements(source.template._replace(arguments=None), tokenizer.special_tokens_map)
+    # The line break after a statement is trimmed. It keeps the template's first line at the start of a line.
+    _write_templates(source, folder, bos + system + "".join(f"{line}\n" for line in lines))
 
     with edited(folder / TOKENIZER_CONFIG) as settings:
         # The file gets this entry only if it is stated, and llama.cpp and Ollama have different defaults.
@@ -88,36 +83,20 @@ def _unwanted_server_arguments(source: Source) -> list[str]:
     ]
 
 
-def _write_templates(source: Source, folder: Path, bos: str, statements: list[str], keep_images: bool = False) -> None:
-    """Replace all chat templates in a directory with those of training, each preceded by `bos` and `statements`.
+def _write_templates(source: Source, folder: Path, prelude: str, keep_images: bool = False) -> None:
+    """Replace all chat templates in a directory with those of training, each preceded by `prelude`.
 
     Args:
         keep_images: Do not replace a processor's template for images with one for text only.
     """
-    # The line break after a statement is trimmed. It keeps the template's first line at the start of a line.
-    arguments = "".join(f"{statement}\n" for statement in statements)
     template = source.template
-    prelude = bos + system_statement(template, source.tokenizer.special_tokens_map) + arguments
     templates = {DEFAULT: template.jinja, "tool_use": template.tool_use_jinja}
     replace_templates(folder, {name: prelude + jinja for name, jinja in templates.items() if jinja})
     for path in find_files(folder, (PROCESSOR_TEMPLATE, *PROCESSOR_FILES)):  # a wrapper's processor has its own copy
         with edited(path) as settings:
             stored = settings.get("chat_template")
-            if keep_images and isinstance(stored, str) and "image" in without_system_prompt(stored):
+            if keep_images and isinstance(stored, str) and "image" in without_defaults(stored):
                 jinja = template.jinja if "image" in template.jinja else stored  # the processor adds BOS itself
-                settings["chat_template"] = with_system_prompt(arguments + jinja, template.system_prompt)
+                settings["chat_template"] = with_defaults(jinja, template.system_prompt, template.arguments)
             elif stored:
                 settings["chat_template"] = prelude + template.jinja
-
-
-def _assignment(name: str, value: Any) -> str:
-    return f"{{% set {name} = {_literal(value)} %}}"
-
-
-def _literal(value: Any) -> str:
-    """A JSON value in Jinja's syntax, which differs only in `none`."""
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{_literal(key)}: {_literal(item)}" for key, item in value.items()) + " }"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_literal, value)) + "]"
-    return "none" if value is None else json.dumps(value, ensure_ascii=False)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.data.prepare.conversations import warn_of_joined_episodes
+from rlhf_cli.data.prepare.conversations import check_episode_marks
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns, with_columns
@@ -82,6 +82,8 @@ def read_questions(
 ) -> Questions:
     """Read the prompts for the policy at model.path, which is not loaded. Raises RlhfError."""
     tokenizer, template = open_tokenizer(model, data)
+    if toolbox is not None:
+        check_episode_marks(data, template)
     tools = toolbox.tools_of if toolbox else None
     options = schema.PromptDataConfig(**vars(data))
     found = prepare_prompts(options, tokenizer, template, report, tools=tools, processor=open_processor(model))
@@ -153,8 +155,6 @@ def generate_responses(
     rollout = schema.RolloutConfig(**vars(planned))
     terms = Terms.of(run.config)
     episodes = open_episodes(run.config.environment, policy.tokenizer, questions.format.template, settings.seed, terms)
-    if episodes is not None:
-        warn_of_joined_episodes(run.config.data, questions.format.template)
     engine: RolloutEngine
     with ExitStack() as stack:
         if sampling.engine == "vllm":

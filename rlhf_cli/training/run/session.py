@@ -32,7 +32,7 @@ from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
 from rlhf_cli.options.schema.edits import frozen, with_options
-from rlhf_cli.reporting.closing import name_warnings, show_closing
+from rlhf_cli.reporting.closing import describe_defaults, name_warnings, show_closing
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.metrics import MetricsLog, read_metrics
 from rlhf_cli.reporting.model_card import write_model_card
@@ -204,6 +204,8 @@ class Run(Generic[ConfigT]):
         if self.display is not None:
             finished = read_manifest(self.run_dir)
             commands = [] if finished.get("failure") else next_commands(self.config, self.run_dir, finished)
+            if defaults := describe_defaults(finished):
+                result = [*result, f"defaults of the saved chat template: {defaults}"]
             show_closing(self.display, result, extras, commands, rank_log(self.run_dir, 0))
 
     def finish_rows(self, kind: str, path: str, write: Callable[[], dict[str, float]]) -> dict[str, float]:

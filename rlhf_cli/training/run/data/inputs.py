@@ -13,7 +13,7 @@ import numpy as np
 
 from rlhf_cli.common.files import directory_aside
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
-from rlhf_cli.data.prepare.conversations import trained_template, warn_of_joined_episodes, warn_of_other_format
+from rlhf_cli.data.prepare.conversations import check_episode_marks, check_marks, trained_template
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
@@ -142,15 +142,14 @@ def load_policy_bundle(config: RlConfig, run: Run | None = None, expects_images:
     bundle = pretrained_tokenizer_bundle(config.model, config.data, run, expects_images=expects_images)
     bundle = _with_marks(bundle, config, run)
     if config.environment.is_enabled:
-        warn_of_joined_episodes(config.data, bundle.template)
+        check_episode_marks(config.data, bundle.template)
     return bundle
 
 
 def _with_marks(bundle: TokenizerBundle, config: SupervisedConfig | RlConfig, run: Run | None) -> TokenizerBundle:
     if bundle.template.name != "none" or (options := with_first_template(config, bundle.template, run)) is config.data:
         return bundle
-    template = resolve_template(options, None, bundle.tokenizer)
-    return bundle._replace(template=template._replace(row_system=bundle.template.row_system))
+    return bundle._replace(template=resolve_template(options, None, bundle.tokenizer))
 
 
 def pretrained_tokenizer_bundle(
@@ -201,7 +200,7 @@ def prepare_rows(data: TokenSourceConfig, bundle: TokenizerBundle, report: Calla
     digest = tokenizer_digest(bundle.tokenizer)
     prepared = prepare(data, bundle.tokenizer, digest, bundle.template, report, bundle.processor)
     if isinstance(data, TemplatedSourceConfig) and data.LENGTH_KEY:  # otherwise it is not the stage's own data
-        warn_of_other_format(data, bundle.template, prepared.info)
+        check_marks(data, bundle.template, prepared.info)
     return prepared
 
 
