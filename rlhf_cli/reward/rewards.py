@@ -116,7 +116,7 @@ class Rewards:
             self.stats[""].counts["unscored"] += int(unscored.sum())
             first = int(unscored.nonzero()[0])
             count = f"{int(unscored.sum())} of {len(texts)} responses are unscored"
-            cause = "no source applies, or a judge gave no verdict"
+            cause = "no source applies, a judge gave no verdict, or a reward model's context length is too short"
             notify(
                 "unscored", f"{count} ({cause}); the first is {describe_text(texts[first], first)}", subject="responses"
             )

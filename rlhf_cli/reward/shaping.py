@@ -338,13 +338,14 @@ def weighted_sum(
 ) -> Tensor:
     """Sum the sources that apply to each of `count` responses; NaN if no weighted source does.
 
-    A judge's missing verdict is unknown and not zero, so it also gives NaN, unless the row is `excluded` from it.
+    A judge's or a model's missing score is unknown and not zero, so it also gives NaN, unless the row is `excluded`.
     """
     total = torch.zeros(count, dtype=torch.float64)
     for source, (name, values) in zip(plan.sources, by_source.items(), strict=True):
         if name in excluded:
             values = values.masked_fill(excluded[name], 0.0)
-        total += source.weight * (values if source.weight and source.type == "judge" else values.nan_to_num(0.0))
+        is_needed = source.weight and (source.type == "judge" or source.is_model)
+        total += source.weight * (values if is_needed else values.nan_to_num(0.0))
     needed = list(compress(by_source.values(), deciding_sources(plan.sources)))
     return total.masked_fill(torch.stack(needed).isnan().all(0), math.nan) if needed else total
 

@@ -23,6 +23,7 @@ from rlhf_cli.options.schema import STAGES, AlarmConfig
 from rlhf_cli.options.schema.edits import ABSENT, option_in, value_at, with_options
 from rlhf_cli.options.schema.options import AUTO, item_class, known_keys
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
+from rlhf_cli.options.schema.reward import ANY_CONTEXT
 from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.store.layout import CHECKPOINTS, LOOP_STATE, METRICS, RUN_CONFIG
 
@@ -93,6 +94,8 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
         manifest["conventions"] = manifest.get("conventions", {}) | {"trains_on_held_out": True}
     if _started_before(manifest, "0.11.0") and option_in(_stored_config(run_dir), "data.cell_types") == AUTO:
         manifest["conventions"] = manifest.get("conventions", {}) | {"has_untyped_cells": True}
+    if _started_before(manifest, "0.11.0") and manifest.get("stage") == "distill":
+        manifest["conventions"] = manifest.get("conventions", {}) | {"shares_template": True}
     if manifest.get("template") == "none" and (sources := _entries(manifest["data"])):
         manifest["template_options"] = _with_conversations(manifest.get("template_options") or {}, sources)
     if _started_before(manifest, "0.5.0") and manifest.get("stage") == "rm":
@@ -238,10 +241,11 @@ def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any], run_d
     values = with_options(values, _todays_limits(stored, None if is_current(manifest) else run_dir))
     if _written_before(manifest, "0.9.0") and option_in(values, "train.keep_checkpoints") == 2:
         values = with_options(values, {"train.keep_checkpoints": AUTO})  # the default, which meant the same
-    if _written_before(manifest, "0.7.0"):
-        for source in _entries(option_in(values, "reward.sources")):
-            if type_of(source).is_model:
-                source["show_reasoning"] = True  # false was stored and ignored
+    for source in _entries(option_in(values, "reward.sources")):
+        if type_of(source).is_model and _written_before(manifest, "0.7.0"):
+            source["show_reasoning"] = True  # false was stored and ignored
+        if type_of(source).is_model and _written_before(manifest, "0.11.0"):  # it scored whatever its model could read
+            source.update(strict_template=False, max_length=source["max_length"] or ANY_CONTEXT)
     return values
 
 

@@ -1,17 +1,20 @@
-"""After any history of stages, a conversation has one form in every layout and in transformers, or the run warns."""
+"""After any history of stages, a conversation has one form in every layout and in transformers, or a run stops."""
 
 import random
+from contextlib import suppress
 
 import pytest
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
+from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.options.schema.data import PromptSourceConfig
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl.responses import read_questions
 from tests.support.data_tokenizers import byte_bpe
+from tests.support.family_runs import run_words
 from tests.support.handoff_models import load_classifier
-from tests.support.handoff_runs import Project, notices_of, rows_in
-from tests.support.notices import record_notices
+from tests.support.handoff_runs import Project, rows_in
 from tests.support.stage_cases import write_rows
 
 VENDOR = (
@@ -33,6 +36,7 @@ PROMPTS = {
 }
 SPELLINGS = {name: {"prompt": prompt} for name, prompt in PROMPTS.items()}
 SPELLINGS["history"] = {"prompt": "Why?", "history": [HISTORY]}
+RUN_OR_REJECT = "tests.end_to_end.test_format_histories:run_or_reject"
 SYSTEM_PROMPTS = [None, None, "", "FIRST", "SECOND"]
 
 
@@ -65,10 +69,21 @@ def write_base(folder, template):
     return folder
 
 
+def run_or_reject(ranks, stage, run_dir, words):
+    try:
+        run_words(ranks, stage, run_dir, words)
+    except DataError as error:
+        if "strict_template=false" not in str(error):
+            raise
+
+
+def is_rejected(run):
+    return read_manifest(run).get("status") != "complete"
+
+
 def run_history(project, model, history):
-    """Return the last run, and whether any stage has warned."""
+    """Return the last run, or None if a stage rejects turns without marks."""
     (project.folder / "reward.py").write_text("def score(prompts, responses):\n    return list(map(len, responses))\n")
-    has_warned = False
     for number, (stage, layout, template, system_prompt) in enumerate(history):
         data = write_rows(project.folder / f"{number}.jsonl", [row(stage, layout)] * 4)
         words = [f"model.path={model}", f"data.path={data}", f"data.template={template}"]
@@ -79,9 +94,10 @@ def run_history(project, model, history):
             words += [f"reward.sources=[{source}]", "data.max_prompt_length=200"]
         else:
             words.append("data.max_length=256")
-        model = project.run(stage, *words, name=f"run{number}")
-        has_warned |= bool(notices_of(model, "other_format"))
-    return model, has_warned
+        model = project.run(stage, *words, name=f"run{number}", function=RUN_OR_REJECT)
+        if is_rejected(model):
+            return None
+    return model
 
 
 def policy_tokens(run, folder, layout):
@@ -114,13 +130,16 @@ def test_a_conversation_has_one_form_after_any_history(seed, run_on_ranks, tmp_p
     base = write_base(tmp_path / "base", draw.choice([None, None, VENDOR]))
     history = draw_history(draw)
     project = Project(tmp_path, run_on_ranks)
-    run, has_warned = run_history(project, base, history)
+    run = run_history(project, base, history)
+    if run is None:
+        assert not AutoTokenizer.from_pretrained(base).chat_template or "none" in [stage[2] for stage in history]
+        return
     has_chosen_none = any(template == "none" for _, _, template, _ in history)
     has_turns = any(layout in SPELLINGS for _, layout, _, _ in history)
     tokenizer = AutoTokenizer.from_pretrained(run / "model")
     text = tokenizer.apply_chat_template(CHAT, tokenize=False) if tokenizer.chat_template else "Who?Me.Why?"
     is_marked = "Who?Me." not in text
-    assert is_marked or not has_turns or has_chosen_none or has_warned, history
+    assert is_marked or not has_turns or has_chosen_none, history
 
     system_prompt = expected_system_prompt(history)
     for name in ("FIRST", "SECOND"):
@@ -130,18 +149,17 @@ def test_a_conversation_has_one_form_after_any_history(seed, run_on_ranks, tmp_p
     if history[-1][0] == "rm":
         rows = [spelling | {"response": "So."} for spelling in SPELLINGS.values()]
         write_rows(tmp_path / "score.jsonl", rows)
-        scored = project.run("score", f"reward.sources=[{{path: {run}}}]")
+        scored = project.run("score", f"reward.sources=[{{path: {run}}}]", function=RUN_OR_REJECT)
         if is_marked:
             scores = [row["score"] for row in rows_in(scored, "scores.jsonl")]
             assert scores == pytest.approx([score_in_transformers(run, tokenizer)] * len(rows), abs=1e-5), history
         else:
-            assert has_chosen_none or has_warned or notices_of(scored, "other_format"), history
+            assert has_chosen_none or is_rejected(scored), history
         return
     for layout in SPELLINGS:
-        warnings = record_notices()
-        tokens = policy_tokens(run, tmp_path, layout)
         if is_marked:
             expected = tokenizer.apply_chat_template(CHAT, add_generation_prompt=True, return_dict=False)
-            assert (tokens, warnings) == (expected, []), (history, layout)
-        elif "Who?Me." in tokenizer.decode(tokens):
-            assert has_chosen_none or has_warned or any("joined" in line for line in warnings), (history, layout)
+            assert policy_tokens(run, tmp_path, layout) == expected, (history, layout)
+        elif not has_chosen_none:
+            with suppress(DataError):
+                assert "Who?Me." not in tokenizer.decode(policy_tokens(run, tmp_path, layout)), (history, layout)

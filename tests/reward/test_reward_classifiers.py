@@ -98,14 +98,13 @@ def truncated_fraction(reward):
     return fraction
 
 
-def test_a_long_text_loses_its_middle(tmp_path: Path, notice_handler: Any) -> None:
+def test_a_long_text_loses_its_middle(tmp_path: Path) -> None:
     write_decoder(tmp_path / "rm", tokenizer=sentencepiece_like())
     text = "a b c d e f g h a b c d"
     ids = with_eos(sentencepiece_like(), text)
     reward = open_reward(tmp_path / "rm", max_length=6)
     assert reward.score(None, [text, "a", text])[0] == close(logits(tmp_path / "rm", ids[:3] + ids[-3:]).item())
     assert truncated_fraction(reward) == 2 / 3
-    assert [notice.name for notice in notice_handler.notices] == ["reward_truncated"]
 
 
 def test_max_length_is_never_more_than_the_model_has_positions(tmp_path: Path) -> None:

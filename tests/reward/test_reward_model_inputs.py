@@ -1,21 +1,27 @@
 """Long inputs of reward models, and models with their own code, compared with transformers."""
 
 import json
-import re
 import sys
+from contextlib import nullcontext
 
 import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaConfig
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.errors import ModelError, RlhfError
+from rlhf_cli.data.rows import Message
+from rlhf_cli.errors import DataError, ModelError, RlhfError
 from rlhf_cli.options.schema import RewardConfig, build
 from rlhf_cli.reward import open_reward
-from rlhf_cli.training.plan.reward_models import describe_memory, expect_lengths
+from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limit
+from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.training.plan.reward_models import describe_memory
 from rlhf_cli.training.plan.rl.sources import find_critic
+from rlhf_cli.training.run.automatic import start_dry_run
 from tests.support.ppo_models import ppo_config
 from tests.support.reward_models import word_tokenizer, write_policy
+from tests.support.stage_cases import compose, write_rows
 
 TEMPLATE = (
     "[CLS]{% for m in messages %} {{ 'why' if m.role == 'user' else 'is' }} ? {{ m.content }} [SEP]{% endfor %}"
@@ -125,7 +131,7 @@ def test_a_long_response_does_not_change_the_rope_of_a_short_one(tmp_path, batch
 def test_long_inputs_get_smaller_batches_than_the_plan_has(tmp_path, notice_handler):
     expected = write_model(tmp_path)
     reward = open_reward(tmp_path, batch_size=8)
-    expect_lengths(reward.rewards.config, 4, 6, reward.rewards.sources)
+    reward.rewards.sources[0].row_tokens = 10
     reward.rewards.sources[0].may_share = False
     shapes = []
     embeddings = reward.rewards.sources[0].model.get_input_embeddings()
@@ -136,14 +142,60 @@ def test_long_inputs_get_smaller_batches_than_the_plan_has(tmp_path, notice_hand
     assert not notice_handler.notices
 
 
-@pytest.mark.parametrize(
-    ("options", "limit"), [({}, "100"), ({"max_length": 50}, "50"), ({"sees": "response"}, None)], ids=str
-)
-def test_a_run_is_warned_of_inputs_that_can_be_too_long(tmp_path, notice_handler, options, limit):
+@pytest.mark.parametrize("name", [None, "GatedReward"])
+def test_the_prompt_is_shortened_and_a_response_is_read_in_full_or_not_scored(tmp_path, name):
+    expected = write_model(tmp_path, name, positions=100)
+    reward = open_reward(tmp_path, trust_remote_code=True)
+    response = "good " * 44 + "bad " + "yes " * 44  # with 7 tokens of the template, it leaves 4
+    fitting, too_long = reward.score(["what " + "a " * 200 + "of"] * 2, [response, response + "no " * 5])
+    assert fitting == expected("what a a of", response)
+    assert too_long is None
+
+
+def test_a_model_without_a_score_leaves_the_sum_without_one(tmp_path):
+    write_model(tmp_path / "short", positions=100)
+    write_model(tmp_path / "long")
+    config = build(RewardConfig, {"sources": [{"path": str(tmp_path / name)} for name in ("short", "long")]})
+    texts = [ScoredText((Message("user", "a"),), "yes " * length) for length in (5, 200)]
+    assert open_rewards(config, torch.device("cpu")).score(texts).score.isnan().tolist() == [False, True]
+
+
+@pytest.mark.parametrize("options", [{}, {"max_length": 100}], ids=str)
+def test_a_response_that_cannot_fit_is_rejected_unless_the_source_sets_a_length(tmp_path, options):
     write_model(tmp_path, positions=100)
-    expect_lengths(open_reward(tmp_path, **options).rewards.config, 30, 80)
-    found = [re.findall(r"\d+", notice.message) for notice in notice_handler.notices]
-    assert found == ([[limit, "110"]] if limit else [])
+    config = build(RewardConfig, {"sources": [{"path": str(tmp_path)} | options]})
+    texts = [ScoredText((Message("user", "a"),), "yes " * length, source=f"rows:{length}") for length in (90, 94)]
+    check_response_limit(config, 20, 80)
+    check_response_limit(config, 500, 75)
+    check_model_inputs(config, lambda: texts[:1])
+    with nullcontext() if options else pytest.raises(ModelError, match=r"max_new_tokens: 80 .* 75.*max_length=100"):
+        check_response_limit(config, 30, 80)
+    with nullcontext() if options else pytest.raises(DataError, match=r"rows:94.*sources\[0\].max_length=100"):
+        check_model_inputs(config, lambda: texts)
+
+
+@pytest.mark.parametrize(("options", "is_lowered"), [("", True), (", max_length: 100", False)])
+def test_the_automatic_response_limit_fits_the_reward_model(tmp_path, options, is_lowered):
+    write_model(tmp_path / "rm", positions=100)
+    write_model(tmp_path / "context")
+    LlamaConfig(max_position_embeddings=4096, architectures=["LlamaForCausalLM"]).save_pretrained(tmp_path / "context")
+    data = write_rows(tmp_path / "prompts.jsonl", [{"prompt": "a"}])
+    words = (
+        f"model.path={tmp_path}/context",
+        f"data.path={data}",
+        f"reward.sources=[{{path: {tmp_path}/rm{options}}}]",
+    )
+    config, _ = start_dry_run(compose("grpo", words).config)
+    assert config.generation.max_new_tokens == (75 if is_lowered else 2048)
+
+
+def test_a_system_message_that_the_template_drops_is_an_error(tmp_path):
+    expected = write_model(tmp_path)
+    (tmp_path / "chat_template.jinja").write_text(TEMPLATE.replace("in messages", "in messages if m.role != 'system'"))
+    prompts = [[{"role": "system", "content": "good"}, *chat("a")]]
+    with pytest.raises(DataError, match=r"sources\[0\].strict_template=false"):
+        open_reward(tmp_path).score(prompts, ["no"])
+    assert open_reward(tmp_path, strict_template=False).score(prompts, ["no"]) == [expected("a", "no")]
 
 
 def test_the_memory_of_a_long_context_is_that_of_the_longest_input(tmp_path):

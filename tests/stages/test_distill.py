@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
@@ -82,15 +83,18 @@ def run(run_on_ranks, root, tmp_path):
     return start
 
 
-def expected_step(student, teacher, sequences, beta, temperature=1.0, edit=lambda logits: logits):
+def expected_step(student, teacher, sequences, beta, temperature=1.0, edit=lambda logits: logits, teacher_prompt=list):
     """The mean divergence over the masked tokens, and the norm of its gradient."""
     student, teacher = (AutoModelForCausalLM.from_pretrained(path) for path in (student, teacher))
     values = []
     for tokens, mask in sequences:
         ids = torch.tensor([tokens[:-1]])
-        known = ids.where(ids < teacher.config.vocab_size, 0)
-        logits = student(ids).logits[0], edit(teacher(known).logits[0].detach())
-        values.append(dense_divergence(logits[0] / temperature, logits[1] / temperature, beta)[torch.tensor(mask[1:])])
+        start = mask.index(True)
+        read = torch.tensor([teacher_prompt(tokens[:start]) + tokens[start:-1]])
+        known = read.where(read < teacher.config.vocab_size, 0)
+        logits = student(ids).logits[0, start - 1 :], edit(teacher(known).logits[0, start - len(tokens) :].detach())
+        divergence = dense_divergence(logits[0] / temperature, logits[1] / temperature, beta)
+        values.append(divergence[torch.tensor(mask[start:])])
     loss = torch.cat(values).mean()
     loss.backward()
     return [loss.item(), torch.cat([parameter.grad.flatten() for parameter in student.parameters()]).norm().item()]
@@ -227,10 +231,26 @@ def test_the_teachers_own_end_token_becomes_the_students(run, root, tmp_path):
 
     sequences, printed = run(f"distill.teacher={teacher}")
     assert "also ends with !" in printed
-    assert "data.template" in printed  # the teacher's template renders its own EOS
     found = steps_of(tmp_path / "run")[0]
-    assert found == pytest.approx(expected_step(root / "student", teacher, sequences, 1, edit=reorder), rel=1e-4)
-    assert found != pytest.approx(expected_step(root / "student", teacher, sequences, 1), rel=1e-3)
+
+    def own_prompt(tokens):  # the teacher's template renders its own EOS
+        return [theirs if token == end else token for token in tokens]
+
+    expected = partial(expected_step, root / "student", teacher, sequences, 1, teacher_prompt=own_prompt)
+    assert found == pytest.approx(expected(edit=reorder), rel=1e-4)
+    assert found != pytest.approx(expected(), rel=1e-3)
+
+
+def test_the_teacher_reads_its_own_template(run, dry_run, root, tmp_path):
+    teacher = write_family(tmp_path / "teacher", "llama")
+    template = teacher / "chat_template.jinja"
+    template.write_text("{{ 'hear me:' }}" + template.read_text())
+    header = AutoTokenizer.from_pretrained(teacher).encode("hear me:", add_special_tokens=False)
+    sequences, _ = run(f"distill.teacher={teacher}")
+    expected = expected_step(root / "student", teacher, sequences, 1, teacher_prompt=lambda tokens: header + tokens)
+    assert steps_of(tmp_path / "run")[0] == pytest.approx(expected, rel=1e-4)
+    with pytest.raises(ModelError, match=r"data\.strict_template=false"):
+        dry_run(f"distill.teacher={teacher}", "distill.responses=data")
 
 
 def test_a_teacher_with_another_vocabulary_is_rejected(run, root, tmp_path):
@@ -306,8 +326,8 @@ def test_template_arguments_are_no_difference_between_templates(dry_run, tmp_pat
     model = write_family(tmp_path / "model", "llama")
     template = model / "chat_template.jinja"
     template.write_text("{{ 'brief:' if brief else '' }}" + template.read_text())
-    output = dry_run(f"model.path={model}", f"distill.teacher={model}", "data.chat_template_kwargs={brief:true}")
-    assert "the teacher reads prompts" not in output
+    words = (f"model.path={model}", f"distill.teacher={model}", "data.chat_template_kwargs={brief:true}")
+    assert "nothing was started" in dry_run(*words, "distill.responses=data")
 
 
 def test_held_out_rows_are_not_trained_on(run, root, tmp_path):

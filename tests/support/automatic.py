@@ -18,6 +18,7 @@ def invented_facts(changes=None):
         facts.IS_GRPO: True,
         facts.PARENT: {},
         facts.CONTEXT: 32768,
+        facts.REWARD_CONTEXT: 131072,
         facts.LACKS_MOMENTS: False,
         facts.TEMPLATE: "chatml",
         facts.WIDTH: 576,

@@ -20,6 +20,7 @@ from rlhf_cli.options.automatic.facts import (
     LENGTH_SAMPLER,
     LONGEST_ROW,
     OVERLONG_TOKENS,
+    REWARD_CONTEXT,
     TEMPLATE,
     TRIALS,
 )
@@ -84,11 +85,21 @@ def restate_window(inputs: Inputs) -> ChosenValues:
 def share_context(inputs: Inputs) -> ChosenValues:
     context = inputs[CONTEXT]
     response = _most_response_tokens(inputs, context) if inputs.is_unset(RESPONSE) else inputs[RESPONSE]
+    reason = "prompt and response share the model's context length"
+    readable = readable_response(inputs[REWARD_CONTEXT])
+    if inputs.is_unset(RESPONSE) and not inputs[LENGTH_SAMPLER] and response > readable:
+        response = readable
+        reason = f"a reward model has to read the whole response in its {inputs[REWARD_CONTEXT]} tokens"
     prompt = known_length(inputs[PROMPT], min(MAX_PROMPT_LENGTH, context - response))
     if min(prompt, response) < 1:
         key, length, other = (RESPONSE, response, "prompt") if prompt < 1 else (PROMPT, prompt, "response")
         raise ConfigError(Problem(key, f"{length} leaves no room for a {other} in the model's context of {context}"))
-    return ChosenValues({PROMPT: prompt, RESPONSE: response}, "prompt and response share the model's context length")
+    return ChosenValues({PROMPT: prompt, RESPONSE: response}, reason)
+
+
+def readable_response(context: int) -> int:
+    """Return the longest response for a reward model, which shortens a prompt to a quarter of its context length."""
+    return context - context // 4
 
 
 def _most_response_tokens(inputs: Inputs, context: int) -> int:
@@ -180,9 +191,9 @@ CONTEXT_SHARES = AutomaticRule(
     Phase.START,
     {
         PROMPT: f"what the context length leaves after the response, up to {MAX_PROMPT_LENGTH}",
-        RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or less if the context length requires it",
+        RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or less to fit the context of the policy or a reward model",
     },
-    reads=(PROMPT, RESPONSE, CONTEXT, IS_MEASURED, LENGTH_SAMPLER, GIVEN_RESPONSES),
+    reads=(PROMPT, RESPONSE, CONTEXT, REWARD_CONTEXT, IS_MEASURED, LENGTH_SAMPLER, GIVEN_RESPONSES),
     choose=share_context,
     stored_in="lengths",
 )

@@ -28,6 +28,7 @@ BATCH_HELP = (
     "sequences per request to an http source, or per forward pass of a reward model; above 1, a pass may hold more"
     " short sequences in the same memory"
 )
+ANY_CONTEXT = 2**30  # a source's max_length that truncates at its model's context length
 
 
 @dataclass
@@ -63,8 +64,12 @@ class RewardSourceConfig(Options):
         " tokenizer(text); null = as the model's files show",
     )
     max_length: int | None = opt(
-        None, "model, classifier: maximum input tokens, beyond which an input is truncated; null = context length", ge=2
+        None,
+        "model, classifier: maximum input tokens, beyond which prompt and response are truncated; null = the context"
+        " length, and only the prompt is truncated",
+        ge=2,
     )
+    strict_template: bool = opt(True, "model, classifier: see data.strict_template")
     dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt("auto", "model, classifier: precision; see model.dtype")
     trust_remote_code: bool = opt(False, "model, classifier: run Python code that ships with the model")
     images: Literal["read", "ignore"] = opt(
@@ -182,6 +187,11 @@ class RewardSourceConfig(Options):
     @property
     def kind(self) -> SourceType:
         return type_of({"type": self.type})
+
+    @property
+    def reads_whole_response(self) -> bool:
+        """Whether it is a model whose context length limits what a policy may generate."""
+        return self.is_model and self.max_length is None and self.show_reasoning is not False
 
     @property
     def is_model(self) -> bool:

@@ -61,7 +61,7 @@ _MODEL = SourceType(
     "a reward model",
     "model.source:open_model",
     "path revision label measure sees template append_eos max_length dtype trust_remote_code images processor_kwargs"
-    " show_reasoning",
+    " show_reasoning strict_template",
     required={"path": "a run directory, model directory or Hub id"},
     defaults={"show_reasoning": True},
     path_kind="model",

@@ -38,13 +38,14 @@ from rlhf_cli.reward.source import ScoredText
 class Inputs(NamedTuple):
     """token_ids: of each text; type_ids: the segment of each token, from tokenizers that number them (BERT);
     truncated: how many texts were too long; images: by index, of the texts that have some; response_lengths: for a
-    pooled head, the tokens of each last response."""
+    pooled head, the tokens of each last response; refused: the texts whose response must be whole, and is not."""
 
     token_ids: list[list[int]]
     type_ids: list[list[int]] | None
     truncated: int
     images: Mapping[int, Images] = {}
     response_lengths: Sequence[int] = ()
+    refused: Sequence[int] = ()
 
 
 def as_conversation(text: ScoredText, marks: set[str]) -> ScoredText:
@@ -65,6 +66,7 @@ def decoder_inputs(
     max_length: int,
     score_token: ScoreToken = OWN_TOKEN,
     is_pooled: bool = False,
+    keeps_response: bool = False,
 ) -> Inputs:
     """Tokenize texts with the function that makes the training rows of `rlhf rm`.
 
@@ -73,6 +75,7 @@ def decoder_inputs(
 
     Args:
         is_pooled: The model has a pooled head, which needs to know where each response starts.
+        keeps_response: See `kept_positions`.
 
     Raises:
         DataError: The template rejects a conversation.
@@ -101,18 +104,23 @@ def decoder_inputs(
     token_ids = []
     truncated = 0
     response_lengths = []
-    for text, row in zip(texts, encode(texts), strict=True):
+    refused = []
+    for index, (text, row) in enumerate(zip(texts, encode(texts), strict=True)):
         ids = row.sequences[0].input_ids.tolist()
-        kept: Sequence[int] = range(len(ids))
-        if len(ids) > max_length:
+        spans = row.spans[0] if row.spans else ()
+        kept, is_refused = kept_positions(
+            text, ids, untruncated, max_length, keeps_response, spans, bool(template.system_prompt)
+        )
+        if len(kept) < len(ids):
             truncated += 1
-            kept = kept_positions(text, ids, untruncated, max_length, row.spans[0] if row.spans else ())
             ids = [ids[position] for position in kept]
+        if is_refused:
+            refused.append(index)
         token_ids.append(ids)
         if is_pooled:
             response_lengths.append(max(1, len(kept) - bisect_left(kept, first_response_token(text, row))))
     images = {i: text.images for i, text in enumerate(texts) if text.images}
-    return Inputs(token_ids, None, truncated, images, tuple(response_lengths))
+    return Inputs(token_ids, None, truncated, images, tuple(response_lengths), tuple(refused))
 
 
 def _checked(rows: Sequence[EncodedRow | RowError]) -> Iterator[EncodedRow]:
@@ -125,7 +133,12 @@ def _checked(rows: Sequence[EncodedRow | RowError]) -> Iterator[EncodedRow]:
 
 
 def encoder_inputs(
-    tokenizer: Any, template: Template, texts: Sequence[ScoredText], max_length: int, as_pair: bool
+    tokenizer: Any,
+    template: Template,
+    texts: Sequence[ScoredText],
+    max_length: int,
+    as_pair: bool,
+    keeps_response: bool,
 ) -> Inputs:
     """The tokens for a model that pools by itself: an encoder, or a decoder with its own head.
 
@@ -134,6 +147,7 @@ def encoder_inputs(
     Args:
         as_pair: Without a template, prompt and response are a pair of texts, which is how encoders are trained to judge
             a response. Otherwise they are one text, as a classifier has read in its training.
+        keeps_response: See `kept_positions`.
     """
 
     def encode(*parts: str, **options: bool) -> Any:
@@ -156,17 +170,25 @@ def encoder_inputs(
     token_ids = []
     type_ids = []
     truncated = 0
-    for text in texts:
+    refused = []
+    for index, text in enumerate(texts):
         found = tokenize(text)
         ids = found["input_ids"]
-        kept: Sequence[int] = range(len(ids))
-        if len(ids) > max_length:
-            truncated += 1
-            kept = kept_positions(text, ids, lambda other: tokenize(other)["input_ids"], max_length)
+        kept, is_refused = kept_positions(
+            text,
+            ids,
+            lambda other: tokenize(other)["input_ids"],
+            max_length,
+            keeps_response,
+            has_system_prompt=bool(template.system_prompt),
+        )
+        truncated += len(kept) < len(ids)
+        if is_refused:
+            refused.append(index)
         token_ids.append([ids[position] for position in kept])
         if types := found.get("token_type_ids"):
             type_ids.append([types[position] for position in kept])
-    return Inputs(token_ids, type_ids or None, truncated)
+    return Inputs(token_ids, type_ids or None, truncated, refused=tuple(refused))
 
 
 def _as_text(messages: Sequence[Message]) -> str:

@@ -7,20 +7,20 @@ from dataclasses import replace
 
 from transformers import PreTrainedModel
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.conversations import conversation_kind, missing_marks
-from rlhf_cli.data.render.builtin_templates import NONE
+from rlhf_cli.data.render.builtin_templates import NONE, Template
 from rlhf_cli.data.render.control_tokens import as_spelled, response_escaper
 from rlhf_cli.data.render.score_token import TOKEN
 from rlhf_cli.data.render.tokenize import make_encoder
 from rlhf_cli.data.rows import PROMPT_ROW, Message, half_character
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.architecture import is_causal
+from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads.foreign_head import SCORE_TOKENS
 from rlhf_cli.models.heads.pooled_head import is_pooled
-from rlhf_cli.models.heads.reward_head import reads_last_token
+from rlhf_cli.models.heads.reward_head import reads_last_token, reward_config
 from rlhf_cli.models.heads.score_token import trained_on
-from rlhf_cli.models.load import num_positions
+from rlhf_cli.models.load import meta_model, num_positions
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.info import (
@@ -29,6 +29,7 @@ from rlhf_cli.reward.model.info import (
     expected_marks,
     gets_images,
     image_template,
+    inspect_model,
     score_token_of,
     source_errors,
 )
@@ -97,30 +98,29 @@ class ModelReader:
             self.expect_images()
         reserved = reserved_texts(self.encoder) if self.encoder and self.has_images else []
         texts = [self._as_read(text, reserved) for text in texts]
-        self._warn_of_other_format(texts)
+        strict_option = f"{self.info.key}.strict_template" if self.config.strict_template else ""
+        template = self.template._replace(strict_option=strict_option)
+        self._check_marks(template, texts)
+        keeps_response = self.config.max_length is None
         try:
             if self.encoder is None:
                 as_pair = self.config.type == "model"
-                return encoder_inputs(self.info.tokenizer, self.template, texts, self.max_length, as_pair)
-            return decoder_inputs(self.encoder, self.template, texts, self.max_length, self.score_token, self.is_pooled)
+                return encoder_inputs(self.info.tokenizer, template, texts, self.max_length, as_pair, keeps_response)
+            return decoder_inputs(
+                self.encoder, template, texts, self.max_length, self.score_token, self.is_pooled, keeps_response
+            )
         except ImagesTooLong as error:
             key = self.info.key
             raise DataError(f"{error}; raise {key}.max_length, or shrink them with {key}.processor_kwargs") from error
         except DataError as error:
             raise DataError(f"{error}; choose another template with the reward source's `template`") from error
 
-    def _warn_of_other_format(self, texts: Sequence[ScoredText]) -> None:
+    def _check_marks(self, template: Template, texts: Sequence[ScoredText]) -> None:
         prompts = [text.prompt for text in texts if text.prompt and not isinstance(text.prompt, str)]
         if self.encoder is None or self.config.template != "auto" or not prompts:  # an encoder's input names the roles
             return
-        if problem := missing_marks(self.template, set(map(conversation_kind, prompts)), f"{self.info.key}.template"):
-            notify("other_format", f"reward source {self.name!r}: {problem}")
-        if self.template.row_system and not any(prompt[0].role in ("system", "developer") for prompt in prompts):
-            notify(
-                "other_format",
-                f"reward source {self.name!r} was trained with the same system message in every row, but these prompts"
-                " have none. Add it to the rows, or train the reward model with data.system_prompt",
-            )
+        if problem := missing_marks(template, set(map(conversation_kind, prompts)), f"{self.info.key}.template"):
+            raise DataError(f"reward source {self.name!r}: {problem}")
 
     def _as_read(self, text: ScoredText, reserved: Sequence[str]) -> ScoredText:
         text = as_conversation(text, self.marks)
@@ -149,6 +149,14 @@ class ModelReader:
         if not is_generated and escaper.is_rendered(text.conversation.messages):
             return text
         return text.with_messages(escaper.message)
+
+
+def reader_without_weights(config: RewardSourceConfig, name: str, number: int) -> ModelReader:
+    """Return the reader of `reward.sources[number]`, from its model's config and tokenizer. Raises ModelError."""
+    info = inspect_model(config, f"reward.sources[{number}]", normalize=False)
+    architecture = info.architecture if is_classifier(info.architecture) else reward_config(info.architecture, None)
+    options = {"trust_remote_code": True} if config.trust_remote_code else {}
+    return ModelReader(config, name, info, meta_model(architecture, **options))
 
 
 def _with_calls_as_text(message: Message) -> Message:

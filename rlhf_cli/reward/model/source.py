@@ -20,7 +20,6 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ModelError, RunFailed
@@ -148,7 +147,10 @@ class ModelSource:
 
     @torch.no_grad()
     def score(self, texts: Sequence[ScoredText], progress: Progress, gather: Gather | None = None) -> list[float]:
-        """The score of a text depends on the others only by rounding. With `gather`, all ranks must call it."""
+        """Return NaN for a response that the model cannot read in full, unless the source sets `max_length`.
+
+        The score of a text depends on the others only by rounding. With `gather`, all ranks must call it.
+        """
         read = cache(partial(self._read, texts))  # first called within `gather`, since it may fail on one rank
         min_passes = max(gather(lambda: len(self._plan(*read())))) if gather else 1
         inputs, shared = read()
@@ -167,6 +169,8 @@ class ModelSource:
                     )
                 scores[row] = value
             progress(len(rows))
+        for row in inputs.refused:
+            scores[row] = math.nan
         mean, std = self.info.moments or (0.0, 1.0)
         return [(score - mean) / std for score in scores]
 
@@ -179,7 +183,8 @@ class ModelSource:
         inputs = self.reader.inputs(texts)
         if inputs.images:
             self.expect_images()
-        self._count_truncated(inputs)
+        if inputs.token_ids:
+            self.stats.observe("truncated_fraction", inputs.truncated, len(inputs.token_ids))
         check_untested_model(self.model)
         runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)))
         return inputs, [list(run) for _, run in runs] if self._shares(inputs) else []
@@ -200,14 +205,6 @@ class ModelSource:
     def _passes_probe(self) -> bool:
         """Each rank probes on its own: a sharded model allows any number of calls (distributed/frozen.py)."""
         return why_not_shared(self.model, self.model, self.device) is None
-
-    def _count_truncated(self, inputs: Inputs) -> None:
-        if inputs.truncated:
-            limit = f"{self.reader.max_length:,} tokens (max_length, or its context length)"
-            problem = f"the reward model {self.name!r} reads {limit}"
-            notify("reward_truncated", f"{problem}; longer inputs are truncated in the middle", subject=self.name)
-        if inputs.token_ids:
-            self.stats.observe("truncated_fraction", inputs.truncated, len(inputs.token_ids))
 
     def _logits(self, inputs: Inputs, rows: Sequence[int], flat: FlatRow | None) -> Tensor:
         """(N, C) of a batch, in its flat row or else padded on the right."""

@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from rlhf_cli.common.notices import notify
-from rlhf_cli.data.render.renderer import TemplateRefusal
-from rlhf_cli.data.render.templates import Template, describe, render, resolve_template
-from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import meta_model
@@ -18,12 +14,10 @@ from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.start import find_start, policy_config
 
 TEACHER = "distill.teacher"
-# With a system message, so that the default ones of two templates do not count as a difference.
-PROBE = (Message("system", "Be brief."), Message("user", "Hello"))
 
 
 def check_teacher(config: DistillConfig, bundle: TokenizerBundle) -> None:
-    """Compare the two models, and report a difference in their templates.
+    """Compare the two models.
 
     Raises:
         ModelError: Their vocabularies differ, or the teacher does something unknown to its logits.
@@ -39,21 +33,11 @@ def check_teacher(config: DistillConfig, bundle: TokenizerBundle) -> None:
                 " compared token by token; use a teacher of the student's family, or run `rlhf sft` on responses"
                 " from `rlhf generate`"
             )
-        template = resolve_template("auto", artifact.manifest or None, tokenizer)
-        system_prompt = template.system_prompt or bundle.template.system_prompt
-        template = template._replace(arguments=bundle.template.arguments, system_prompt=system_prompt)
         if enable_loss(meta_model(policy_config(teacher, config.model))).path == "logits":
             raise ModelError(
                 f"{named} computes its logits in an unknown way, so they cannot be recovered from its hidden states;"
                 " use `rlhf ppo method=distill`"
             )
-    if template.name != "none" and _rendered(template, tokenizer) != _rendered(bundle.template, bundle.tokenizer):
-        notify(
-            "teacher_template",
-            f"the teacher reads prompts in the student's chat template, {describe(bundle.template)}, which differs"
-            f" from its own, {describe(template)}, so it may predict poorly. Set data.template to the teacher's, by"
-            " name or as a .jinja file, and likewise data.system_prompt",
-        )
 
 
 def _vocabulary_difference(student: Any, teacher: Any) -> str | None:
@@ -64,12 +48,3 @@ def _vocabulary_difference(student: Any, teacher: Any) -> str | None:
     token = min(token for token in ours.keys() | theirs.keys() if ours.get(token) != theirs.get(token))
     ids = f"{token!r} is {ours.get(token, 'missing')} in the student and {theirs.get(token, 'missing')} in the teacher"
     return f"{len(ours)} and {len(theirs)} tokens; {ids}"
-
-
-def _rendered(template: Template, tokenizer: Any) -> str | None:
-    for messages in (PROBE, PROBE[1:]):
-        try:
-            return render(template, tokenizer.special_tokens_map, messages, True)
-        except TemplateRefusal:
-            continue
-    return None

@@ -24,7 +24,7 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.ops.divergence import Divergence
 from rlhf_cli.options.schema import DistillMethodConfig
 from rlhf_cli.training.finite import check_finite
-from rlhf_cli.training.rl.forward import ResponseBatch, gather_tokens, response_batches
+from rlhf_cli.training.rl.forward import ResponseBatch, collate_responses, gather_tokens, response_batches
 from rlhf_cli.training.rl.micro_batches import count_sequences
 from rlhf_cli.training.rl.passes import ForwardPasses
 
@@ -51,6 +51,7 @@ class Distiller:
     def __init__(self, passes: ForwardPasses, settings: DistillMethodConfig):
         self.settings = settings
         self.ends = passes.models.ends
+        self.teacher_prompts = passes.models.teacher_prompts
         self.batching = passes.batching
         self.run = passes.run
         self.pad_id = passes.models.pad_id
@@ -63,7 +64,9 @@ class Distiller:
     @torch.no_grad()
     def read(self, samples: Sequence[Sample], parts: Sequence[range]) -> list[TeacherStates]:
         """Run the teacher over each part of the responses. Raises StopRequested."""
-        for_teacher = [self.ends.for_reference(sample) for sample in samples]
+        for_teacher = list(
+            map(self.teacher_prompts.rendered if self.teacher_prompts else self.ends.for_reference, samples)
+        )
         with self.teacher.gathered() as teacher:
             model = plain_model(teacher)
             module = model.get_output_embeddings()
@@ -73,12 +76,12 @@ class Distiller:
             states = []
             for rows in parts:
                 batches = []
-                for batch, read in zip(self._batches(samples, rows), self._batches(for_teacher, rows), strict=True):
+                for batch, read in self._paired_batches(samples, for_teacher, rows):
                     # The student can sample a row of its padding that the teacher does not have.
                     input_ids = read.input_ids.where(read.input_ids < self.num_tokens, self.pad_id)
-                    is_read = batch.targets != IGNORED
-                    with long_rope.by_document(model, batch.position_ids, is_read, predicts=True):
-                        output = backbone(model)(input_ids=input_ids, position_ids=batch.position_ids, use_cache=False)
+                    is_read = read.targets != IGNORED
+                    with long_rope.by_document(model, read.position_ids, is_read, predicts=True):
+                        output = backbone(model)(input_ids=input_ids, position_ids=read.position_ids, use_cache=False)
                     batches.append((batch, output.last_hidden_state[is_read].cpu()))
                 num_tokens = sum(samples[row].num_sampled for row in rows)
                 states.append(TeacherStates(head, batches, count_sequences(samples, rows), num_tokens))
@@ -122,6 +125,17 @@ class Distiller:
 
     def _batches(self, samples: Sequence[Sample], rows: range) -> Iterator[ResponseBatch]:
         return response_batches(samples, rows, self.pad_id, self.batching, self.run.ranks)
+
+    def _paired_batches(
+        self, samples: Sequence[Sample], for_teacher: Sequence[Sample], rows: range
+    ) -> Iterator[tuple[ResponseBatch, ResponseBatch]]:
+        """Yield the student's micro-batches, each with the teacher's for the same targets."""
+        if self.teacher_prompts is None:
+            yield from zip(self._batches(samples, rows), self._batches(for_teacher, rows), strict=True)
+            return
+        for batch in self._batches(samples, rows):  # a plan for other lengths would group the responses differently
+            members = batch.response_rows.unique_consecutive().tolist()
+            yield batch, collate_responses(for_teacher, members, self.pad_id, device=self.run.ranks.device)
 
     def _compare(self, head: TeacherHead, batch: ResponseBatch, hidden: Tensor, temperature: float) -> Divergence:
         head = replace(head, transform=head.transform._replace(temperature=temperature))

@@ -54,6 +54,7 @@ from rlhf_cli.reward.judge.pairs import (
 )
 from rlhf_cli.reward.judge.position import BothOrders, position_bias
 from rlhf_cli.reward.judge.source import JudgeSource
+from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limit
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
 from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups
@@ -65,7 +66,7 @@ from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, 
 from rlhf_cli.stages.evaluate.shown import model_inputs
 from rlhf_cli.store.policies import with_checkpoints
 from rlhf_cli.training.plan.inference import describe_plan
-from rlhf_cli.training.plan.reward_models import describe_memory, expect_lengths
+from rlhf_cli.training.plan.reward_models import describe_memory
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.training.rl.forward import ResponseBatch, measure_tokens, predict_tokens
 from rlhf_cli.training.rl.responses import (
@@ -99,12 +100,12 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     questions = candidates[0].questions
     from_main(lambda: _check_coverage(config, questions))
     sources = check_rewards(config, questions).sources
+    from_main(lambda: check_reward_models(config, questions))
     require_cell_types(run, questions.info, sources)
     judges = [source for source in sources if isinstance(source, JudgeSource)]
     preferences = from_main(lambda: annotated_pairs(config))
     sampling = prepare_generation(run, candidates)
     config = run.config
-    check_reward_lengths(config, questions)
     run.update_manifest(data=questions.info)
     began = time.monotonic()
     run.watch.loop_started()
@@ -150,7 +151,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     rows += tools
     coverage = _check_coverage(config, questions[0])
     rewards = check_rewards(config, questions[0])
-    longest = check_reward_lengths(config, questions[0])
+    longest = check_reward_models(config, questions[0])
     rows += rewards.describe(lambda: map(prompt_text, questions[0].prompts), config.environment.is_enabled).items()
     rows += describe_coverage(coverage)
     rows += describe_memory(config.reward, torch.cuda.is_available() or world_size > 1, longest)
@@ -183,10 +184,11 @@ def check_rewards(config: EvaluateConfig, questions: Questions) -> Rewards:
     return rewards
 
 
-def check_reward_lengths(config: EvaluateConfig, questions: Questions) -> int:
-    """Warn of reward models that may not read all of a sequence. Returns the length of the longest one."""
+def check_reward_models(config: EvaluateConfig, questions: Questions) -> int:
+    """Check that the reward models can read the prompts and their responses. Returns the longest sequence's length."""
     longest = longest_prompt(questions.prompts) + config.environment.num_extra_tokens
-    expect_lengths(config.reward, longest, config.generation.max_new_tokens)
+    check_response_limit(config.reward, longest, config.generation.max_new_tokens)
+    check_model_inputs(config.reward, lambda: map(prompt_text, questions.prompts))
     return longest + config.generation.max_new_tokens
 
 

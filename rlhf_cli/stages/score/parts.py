@@ -17,6 +17,7 @@ from rlhf_cli.data.rows import ParsedRow
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.options.schema import ScoreConfig, to_dict
+from rlhf_cli.options.schema.reward import ANY_CONTEXT
 from rlhf_cli.options.schema.source_types import GRADING, regraded_types
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
@@ -32,6 +33,10 @@ PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together
 def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "") -> dict[str, Any]:
     """What the scores depend on. `images` is their digest."""
     values, sources = to_dict(run.config), run.config.reward.sources
+    for source in values["reward"]["sources"]:  # these only decide whether a text is rejected
+        del source["strict_template"]
+        if source["max_length"] == ANY_CONTEXT:
+            source["max_length"] = None
     # One file must not mix the scores of two versions of a source.
     regraded = regraded_types(read_manifest(run.run_dir).get("grading", GRADING), [source.type for source in sources])
     return {name: GRADING[name] for name in regraded} | {

@@ -26,6 +26,7 @@ from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_c
 from rlhf_cli.reward.distributed import total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, first_texts, try_sources
 from rlhf_cli.reward.function.source import check_functions
+from rlhf_cli.reward.model.checks import check_model_inputs
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
@@ -65,6 +66,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     run.update_manifest(data=info)
     from_main(lambda: _check_coverage(config))
     from_main(lambda: _check_leakage(config))
+    from_main(lambda: check_model_inputs(config.reward, lambda: _all_texts(config)))
     run.announce("loading the reward sources")
     check_functions(config.reward)
     rewards = open_rewards(config.reward, ranks.device)
@@ -170,6 +172,7 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
     _check_leakage(config)
     rewards = open_rewards(config.reward, device=None)
     rewards.expect_data(info, bool(images))
+    check_model_inputs(config.reward, lambda: _all_texts(config))
     rewards.check_tests(texts[0] for _, texts in scorable_rows(config.data))
     rewards.check_references(texts[0] for _, texts in scorable_rows(config.data))
     rows += rewards.describe(lambda: _all_texts(config)).items()

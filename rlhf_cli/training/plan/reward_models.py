@@ -1,16 +1,15 @@
-"""The input lengths and the memory of reward models, from their configs alone."""
+"""The memory of reward models, from their configs alone."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
 import torch
 from transformers import PretrainedConfig
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.classes import is_classifier
@@ -22,8 +21,6 @@ from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import source_errors
 from rlhf_cli.reward.model.passes import ROW_TOKENS, rows_per_pass
-from rlhf_cli.reward.model.source import ModelSource
-from rlhf_cli.reward.source import RewardSource
 from rlhf_cli.store.artifacts import locate
 from rlhf_cli.training.plan.fit import gib
 from rlhf_cli.training.plan.supervised import Rows
@@ -45,31 +42,6 @@ def _reward_models(config: RewardConfig) -> Iterator[RewardModel]:
                 architecture = read_reward_config(path, revision, source.trust_remote_code, not found.is_adapter)
             max_length = min(source.max_length or sys.maxsize, context_length(architecture))
             yield RewardModel(name, source, architecture, max_length)
-
-
-def expect_lengths(
-    config: RewardConfig, longest_prompt: int, max_new_tokens: int, sources: Sequence[RewardSource] = ()
-) -> None:
-    """Warn of reward models that cannot read the longest input of a run.
-
-    Args:
-        sources: The loaded ones. They keep their passes within the memory that was planned for these lengths, although
-            their own tokenizer and template may give more tokens than the policy's.
-    """
-    for source in sources:
-        if isinstance(source, ModelSource):
-            source.row_tokens = longest_prompt + max_new_tokens
-    for model in _reward_models(config):
-        length = max_new_tokens + (0 if model.source.sees == "response" else longest_prompt)
-        if length > model.max_length:
-            remedy = "raise its max_length" if model.max_length < context_length(model.architecture) else "use another"
-            notify(
-                "reward_length",
-                f"the reward model {model.name!r} reads {model.max_length:,} tokens, but its input can have {length:,}."
-                f" Longer inputs lose the middle of their prompt and response; reward_stats/{model.name}/"
-                f"truncated_fraction counts them. To avoid this, lower generation.max_new_tokens, or {remedy}",
-                subject=model.name,
-            )
 
 
 def describe_memory(config: RewardConfig, for_gpu: bool, length: int = sys.maxsize) -> Rows:

@@ -61,6 +61,7 @@ from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, rl_inputs, show_inp
 from rlhf_cli.training.run.model.end_tokens import find_end_tokens
 from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.training.run.model.start import Start, find_start, load_base, load_reference, make_trainable
+from rlhf_cli.training.run.model.teacher_prompts import TeacherPrompts
 from rlhf_cli.training.run.model.untrained_tokens import check_untrained_tokens
 from rlhf_cli.training.run.model.writer import ModelWriter
 from rlhf_cli.training.run.revisions import pinned
@@ -118,6 +119,7 @@ class Models:
         self._start = find_start(config.model.path, config.model.revision)
         policy_path, reference = find_paths(config, bundle)
         self.ends = find_end_tokens(config, bundle, run.say)
+        self.teacher_prompts: TeacherPrompts | None = None  # set by `load_models`, which knows the prompts
         critic = find_critic(config, bundle, policy_path)
         self._base: PreTrainedModel | None = None  # with LoRA the policy's, without the adapter; others may read it
         self._initial_policy: nn.Module | None = None  # with LoRA: `_base`, and the adapter to start from
@@ -202,7 +204,9 @@ class Models:
         """Log an example of what each model has read, once after each start."""
         if samples and not self._has_logged_inputs:
             self._has_logged_inputs = True
-            for_teacher = self.ends.for_reference(samples[0])
+            for_teacher = (self.teacher_prompts.rendered if self.teacher_prompts else self.ends.for_reference)(
+                samples[0]
+            )
             rows = rl_inputs(self.config, self.format, self.rewards.sources, samples, for_teacher)
             show_inputs(self.run.display, EXAMPLE, rows, is_detail=True)
 

@@ -15,23 +15,25 @@ from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.function.source import check_functions
+from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.reward.where import prompt_text
-from rlhf_cli.training.plan.reward_models import expect_lengths
 from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import largest_pass
-from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
+from rlhf_cli.training.plan.rl.reward_rows import check_reward_models, check_reward_rows
 from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_prompts
 from rlhf_cli.training.run.model.response_limit import measure_limit
+from rlhf_cli.training.run.model.teacher_prompts import open_teacher_prompts
 from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.session import Run
 
@@ -89,11 +91,14 @@ def load_models(
     for name, verdict in stored_verdicts(config.reward):
         run.detail(f"reward {name}: {verdict}")
     from_main(lambda: check_reward_rows(config, prompts, is_resumed=checkpointer.resumed_from is not None))
+    from_main(lambda: check_reward_models(config, prompts, longest_context(config, prompts)))
+    teacher_prompts = open_teacher_prompts(config, bundle, prompts, conventions_of(run))
     run.announce("loading the models")
     check_functions(config.reward)
     fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
     with memory_phase(LOADING):
         models = Models(config, bundle, run, checkpointer.resumed_from)
+    models.teacher_prompts = teacher_prompts
     checkpointer.attach_models(models)
     return models
 
@@ -137,5 +142,7 @@ def try_models(generator: SampleGenerator, longest: int, run: Run[ConfigT]) -> C
     measure_limit(run, models.bundle.template.name, num_responses, generator.try_policy)
     config = run.config
     models.config = config
-    expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
+    for source in models.rewards.sources:
+        if isinstance(source, ModelSource):  # its passes keep to the planned memory, even if it has more tokens
+            source.row_tokens = longest + config.generation.max_new_tokens
     return config

@@ -17,7 +17,7 @@ from rlhf_cli.models.load import read_config
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.block import format_block
 from rlhf_cli.options.automatic.composed import Chosen, PlannedCommand, planned_command
-from rlhf_cli.options.automatic.facts import CONTEXT, LACKS_MOMENTS, REWARD_WIDTH
+from rlhf_cli.options.automatic.facts import CONTEXT, LACKS_MOMENTS, REWARD_CONTEXT, REWARD_WIDTH
 from rlhf_cli.options.automatic.lengths import RESPONSE, SEQUENCE
 from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import Facts, Phase
@@ -87,6 +87,7 @@ def with_all_rewards(config: Any) -> Any:
 def start_facts(config: Any) -> Facts:
     return {
         CONTEXT: partial(_shortest_context, config),
+        REWARD_CONTEXT: partial(_reward_context, config),
         LACKS_MOMENTS: partial(_lacks_moments, config),
         REWARD_WIDTH: partial(_reward_width, config),
     }
@@ -126,6 +127,16 @@ def _shortest_context(config: Any) -> int:
         for model in config.context_models
         if not model.needs_same_tokenizer or _shares_tokenizer(model.path, config)
     )
+
+
+def _reward_context(config: Any) -> int:
+    sources = config.reward.sources if hasattr(config, "reward") else []
+    lengths = [sys.maxsize]
+    for number, source in enumerate(sources):
+        if source.reads_whole_response:
+            with suppress(ModelError):  # as in `_context_of`
+                lengths.append(inspect_model(source, f"reward.sources[{number}]", normalize=False).max_length)
+    return min(lengths)
 
 
 def _shares_tokenizer(reward_model: str, config: schema.RlConfig) -> bool:

@@ -9,6 +9,7 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, LlamaForS
 
 from rlhf_cli.common.files import write_json
 from rlhf_cli.data.prepare.roles import spellings
+from rlhf_cli.errors import DataError
 from rlhf_cli.options.automatic.composed import PlannedCommand, planning
 from rlhf_cli.options.schema import DataConfig, PromptDataConfig
 from rlhf_cli.reward import open_reward
@@ -16,7 +17,6 @@ from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.rl.sources import find_paths
 from rlhf_cli.training.run.data.inputs import load_policy_bundle, load_tokenizer_bundle
 from tests.support.data_tokenizers import byte_bpe, data_keys
-from tests.support.notices import record_notices
 from tests.support.stage_cases import compose, rm_words, words, words_from, write_rows
 
 RUN = "tests.support.stage_cases:run_sft"
@@ -136,17 +136,18 @@ def test_a_prompt_of_one_message_has_no_turns(prompt, expected, tmp_path):
     assert spellings(PromptDataConfig(**data_keys(tmp_path, [{"prompt": prompt}]))) == {expected}
 
 
-def test_the_turns_of_an_agent_get_marks_or_a_warning(models, train, tmp_path):
+def test_the_turns_of_an_agent_get_marks_or_an_error(models, train, tmp_path):
     prompts = write_rows(tmp_path / "prompts.jsonl", [{"prompt": "Hi"}])
     (tmp_path / "agent.py").write_text("def solve(prompt, base_url): ...")
     options = (f"data.path={prompts}", "reward.sources=[{type: math}]", f"environment.agent={tmp_path}/agent.py:solve")
     assert load_policy_bundle(compose("grpo", (f"model.path={models}/base", *options)).config).template.name == "chatml"
 
     run = train("run", words(write_rows(tmp_path / "rows.jsonl", [STRINGS] * 8), data__template="auto"))
-    warnings = record_notices()
-    template = load_policy_bundle(compose("grpo", (f"model.path={run}", *options)).config).template
+    with pytest.raises(DataError, match=r"data\.strict_template=false"):
+        load_policy_bundle(compose("grpo", (f"model.path={run}", *options)).config)
+    accepted = compose("grpo", (f"model.path={run}", *options, "data.strict_template=false")).config
+    template = load_policy_bundle(accepted).template
     assert (template.name, template.has_read) == ("none", ("prompts",))
-    assert "joined without any marks" in warnings[0]
 
     write_rows(prompts, [{"prompt": LMFLOW}])
     assert load_policy_bundle(compose("grpo", (f"model.path={models}/base", *options)).config).template.name == "hh"
@@ -162,7 +163,7 @@ def test_a_shared_format_does_not_reach_a_reward_model_for_plain_text(shared, mo
     assert open_reward(run).score(["Yes"], [" 1"]) == pytest.approx(open_reward(run).score(None, ["Yes 1"]))
 
 
-def test_a_reward_model_that_read_transcripts_without_a_template_warns_of_other_prompts(models, train, tmp_path):
+def test_a_reward_model_that_read_transcripts_without_a_template_rejects_other_prompts(models, train, tmp_path):
     rows = [{"chosen": f"{TRANSCRIPT} Yes {n}", "rejected": f"{TRANSCRIPT} No"} for n in range(8)]
     data = write_rows(tmp_path / "pairs.jsonl", rows)
     options = words_from(models / "base", rm_words(data, data__template="none", train__max_steps=1))
@@ -170,22 +171,20 @@ def test_a_reward_model_that_read_transcripts_without_a_template_warns_of_other_
     manifest = read_manifest(run)
     del manifest["template_options"]["has_read"]  # as in release 0.9.0
     write_json(run / "manifest.json", manifest | {"schema_version": 2, "started_by": "0.9.0"})
-    warnings = record_notices()
     marked = open_reward(run, template="transcript").score(["Hi"], ["Yes"])
-    assert not warnings
-    assert open_reward(run).score(["Hi"], ["Yes"]) != marked
-    assert "template=transcript" in warnings[0]
+    assert open_reward(run, strict_template=False).score(["Hi"], ["Yes"]) != marked
+    with pytest.raises(DataError, match="template=transcript"):
+        open_reward(run).score(["Hi"], ["Yes"])
 
 
-def test_a_reward_model_misses_the_system_message_of_all_its_rows(models, train, tmp_path):
+def test_a_reward_model_keeps_the_system_message_of_all_its_rows(models, train, tmp_path):
     rows = [{"system": "Be kind.", "prompt": f"Hi {n}", "chosen": "Yes", "rejected": "No"} for n in range(8)]
     options = words_from(models / "base", rm_words(write_rows(tmp_path / "pairs.jsonl", rows), train__max_steps=1))
     reward = open_reward(train("run", options, case="tests.support.stage_cases:run_rm"))
-    warnings = record_notices()
-    reward.score([[{"role": "system", "content": "Be kind."}, ASKED]], ["Yes"])
-    assert not warnings
-    reward.score(["Hi"], ["Yes"])
-    assert "data.system_prompt" in warnings[0]
+    own, other = reward.score(
+        [[{"role": "system", "content": text}, ASKED] for text in ("Be kind.", "No.")], ["Yes"] * 2
+    )
+    assert reward.score(["Hi"], ["Yes"])[0] == pytest.approx(own) != other
 
 
 def test_the_reference_may_lack_the_template_that_the_prompts_give_the_policy(models, train, tmp_path):

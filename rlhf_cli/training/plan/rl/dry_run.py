@@ -36,11 +36,10 @@ from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.training.plan.disk import describe_disk
 from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
-from rlhf_cli.training.plan.reward_models import expect_lengths
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.models import PlannedModels, comparable_bundle
-from rlhf_cli.training.plan.rl.reward_rows import check_reward_rows
+from rlhf_cli.training.plan.rl.reward_rows import check_reward_models, check_reward_rows
 from rlhf_cli.training.plan.rl.workload import RlWorkload
 from rlhf_cli.training.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
 from rlhf_cli.training.plan.tensor_parallel import count_node_ranks
@@ -52,6 +51,7 @@ from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundl
 from rlhf_cli.training.run.data.overlap import without_held_out, without_held_out_prompts
 from rlhf_cli.training.run.data.shown_inputs import WITH_PLACEHOLDER, rl_inputs, show_inputs
 from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text
+from rlhf_cli.training.run.model.teacher_prompts import open_teacher_prompts
 from rlhf_cli.training.run.session import Run
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
@@ -91,7 +91,8 @@ def show_plan(
     config = apply_phase(resolver, Phase.DATA, config, facts)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
     longest = longest_context(config, prompts)
-    expect_lengths(config.reward, longest, config.generation.max_new_tokens)
+    check_reward_models(config, prompts, longest)
+    teacher = open_teacher_prompts(config, bundle, prompts, {})
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
     planned = RlWorkload(config, bundle, longest, world_size, for_gpu)
@@ -152,7 +153,8 @@ def show_plan(
     samples = placeholder_samples(config.reward.sources, prompts.train, format, episode)
     if prompts.eval:  # a source may apply only to these
         samples += placeholder_samples(config.reward.sources, prompts.eval, format, episode)
-    show_inputs(display, WITH_PLACEHOLDER, rl_inputs(config, format, rewards.sources, samples, samples[0]))
+    for_teacher = teacher.rendered(samples[0]) if teacher else samples[0]
+    show_inputs(display, WITH_PLACEHOLDER, rl_inputs(config, format, rewards.sources, samples, for_teacher))
     few_steps(length_in_iterations(config))
     finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu))
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.errors import DataError
@@ -9,6 +11,7 @@ from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.options.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.reward.coverage import EVALUATED, TRAINING, RowCounts, check_coverage
+from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limit
 from rlhf_cli.reward.where import may_skip_rows, prompt_text
 from rlhf_cli.training.run.data.subsets import pick_prompts
 
@@ -29,6 +32,13 @@ def check_reward_rows(config: RlConfig, prompts: PreparedPrompts, is_resumed: bo
     if train and evaluated:
         _check_evaluation(config, coverage[EVALUATED])
     return coverage
+
+
+def check_reward_models(config: RlConfig, prompts: PreparedPrompts, longest_prompt: int) -> None:
+    """Raise DataError or ModelError unless the reward models can read the prompts and their responses."""
+    train = () if config.models.has_teacher else prompts.train
+    check_response_limit(config.reward, longest_prompt, config.generation.max_new_tokens)
+    check_model_inputs(config.reward, lambda: map(prompt_text, chain(train, prompts.eval or ())))
 
 
 def _check_training(config: RlConfig, counts: RowCounts) -> None:

@@ -14,16 +14,12 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.shown_tokens import LEGEND, SHOWN_CHARS, shown_tokens, with_visible_whitespace
 from rlhf_cli.errors import RlhfError, message
-from rlhf_cli.models.classes import is_classifier
-from rlhf_cli.models.heads.reward_head import reward_config
-from rlhf_cli.models.load import meta_model
-from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.options.schema import RewardConfig, RlConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward.judge.prompts import Question
 from rlhf_cli.reward.judge.source import JudgeSource
-from rlhf_cli.reward.model.info import inspect_model
-from rlhf_cli.reward.model.reader import ModelReader
+from rlhf_cli.reward.model.reader import reader_without_weights
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.source import ResponseFormat, RewardSource, ScoredText, scored_response
 from rlhf_cli.reward.where import applies
@@ -99,7 +95,7 @@ def reward_inputs(config: RewardConfig, sources: Sequence[RewardSource], texts: 
             if isinstance(source, JudgeSource):
                 shown = shown_question(source.question([text], 0, 0 if settings.mode == "rank" else None))
             else:
-                reader = source.reader if source else _reader_without_weights(settings, name, number)
+                reader = source.reader if source else reader_without_weights(settings, name, number)
                 shown = shown_tokens(reader.info.tokenizer, reader.inputs([text]).token_ids[0], bool(reader.encoder))
         except RlhfError as error:  # a memory plan needs no tokenizer, and scoring raises its own errors
             shown = f"cannot be shown: {error}"
@@ -110,10 +106,3 @@ def reward_inputs(config: RewardConfig, sources: Sequence[RewardSource], texts: 
 def shown_question(question: Question) -> str:
     """The message that a judge's server gets. Its tokens are not known here."""
     return message(with_visible_whitespace(question.text), 3 * SHOWN_CHARS)
-
-
-def _reader_without_weights(settings: RewardSourceConfig, name: str, number: int) -> ModelReader:
-    info = inspect_model(settings, f"reward.sources[{number}]", normalize=False)
-    architecture = info.architecture if is_classifier(info.architecture) else reward_config(info.architecture, None)
-    options = {"trust_remote_code": True} if settings.trust_remote_code else {}
-    return ModelReader(settings, name, info, meta_model(architecture, **options))
