@@ -62,7 +62,6 @@ KINDS = {
     "overlong_rows": Kind(RESULT, CHECK, "At least 5% of a dataset's rows were too long, or were skipped as bad."),
     "unused_path": Kind(WARNING, CHECK, "Training or evaluation does not use a file, a split, or the new rows."),
     "cell_types": Kind(RESULT, CHECK, "Your code gets a table's cells in types that it may not expect."),
-    "unbalanced_labels": Kind(RESULT, CHECK, "Desirable and undesirable responses are out of balance.", True),
     "data_changed": Kind(RESULT, EVENT, "The data changed when the run was resumed."),
     "scoring_changed": Kind(RESULT, EVENT, "The run was resumed by a release that computes scores differently.", True),
     "untrained_tokens": Kind(RESULT, EVENT, "The model cannot learn to generate some special tokens."),
@@ -74,8 +73,9 @@ KINDS = {
     "judge_ties": Kind(RESULT, EVENT, "Most of a judge's verdicts depend on the order of the responses."),
     "agent_failed": Kind(RESULT, EVENT, "Episodes of the agent failed."),
     "changed_head": Kind(RESULT, CHECK, "A reward model's training does not start from the scores of its stored head."),
-    "shifted_scores": Kind(RESULT, CHECK, "Merging has shifted a reward model's scores.", True),
-    "rounded_adapter": Kind(RESULT, CHECK, "Merging has rounded away over a tenth of an adapter."),
+    "rounded_adapter": Kind(
+        RESULT, CHECK, "Merging has rounded away over a tenth of an adapter, or shifted its scores."
+    ),
     "failed_result": Kind(RESULT, CHECK, "The run failed with this result, which only `resume=keep` accepts."),
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),
     "model_not_saved": Kind(RESULT, CHECK, "A model beside the result, such as the last policy, could not be saved."),
