@@ -115,11 +115,11 @@ def test_resume_messages_use_the_spelling_of_the_user(tmp_path, monkeypatch, cap
     words = [*INPUTS, f"data.path={tmp_path}/rows.jsonl", f"run_dir={tmp_path}/run"]
     job.run("grpo", [*words, "ppo.num_iterations=4", "ppo.clip_range=0.1"])
     (tmp_path / "run" / "checkpoints" / "step_1").mkdir(parents=True)
-    job.run("grpo", [*words, f"{section}.num_iterations=8"])
+    job.run("grpo", [words[-1], f"{section}.num_iterations=8"])
     shown = capsys.readouterr().err
     assert f" {section}.clip_range=0.1" in shown
     assert f" {section}.num_iterations is increased" in shown
-    assert " grpo.clip_range=0.1" in grpo(*words).notes[0]
+    assert " grpo.clip_range=0.1" in grpo(words[-1]).notes[0]
     for start in (job.run, job.dry_run):
         with pytest.raises(ConfigError, match=f" {section}.clip_range: was 0.1"):
             start("grpo", [*words, f"{section}.clip_range=0.3"])
