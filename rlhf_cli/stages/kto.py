@@ -23,7 +23,7 @@ from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
+from rlhf_cli.data.prepare.feedback import DESIRABLE, report_labels
 from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.ops import ranking
 from rlhf_cli.ops.losses import at_least_fp32
@@ -235,7 +235,7 @@ def _reward_metrics(
 def train(config: KtoConfig, run: Run[KtoConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
     tax_text = prepare_tax_text(config, bundle, data, run)
-    report_balance(config.kto, data, run.say)
+    report_labels(data, run.say)
     mismatches = plan_mismatches(config, data)
     reference = reference_logprobs(config, data, config.kto.share_prompts, bundle, run, mismatches)
     make_objective = partial(FeedbackObjective, config, data, mismatches, reference, bundle, run)
@@ -243,7 +243,7 @@ def train(config: KtoConfig, run: Run[KtoConfig]) -> dict[str, float]:
 
 
 def dry_run(config: KtoConfig, world_size: int) -> None:
-    plan.dry_run(config, world_size, describe_data=partial(report_balance, config.kto, report=print))
+    plan.dry_run(config, world_size, describe_data=partial(report_labels, report=print))
 
 
 run = as_rank(train)

@@ -6,12 +6,11 @@ import numpy as np
 import pytest
 
 from rlhf_cli.data.mismatches import Mismatches
-from rlhf_cli.data.prepare.feedback import choose_held_out, prepare_feedback, report_balance
+from rlhf_cli.data.prepare.feedback import choose_held_out, label_totals, prepare_feedback, report_labels
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import FeedbackDataConfig, KtoMethodConfig
+from rlhf_cli.options.schema import FeedbackDataConfig
 from tests.support.data_tokenizers import byte_bpe
-from tests.support.notices import record_notices
 from tests.support.stage_cases import write_rows
 
 TOKENIZER = byte_bpe()
@@ -137,14 +136,12 @@ def test_a_response_that_truncation_removes_is_dropped(read):
     assert responses(read(rows, max_length=40, overlong="truncate").train) == [("a0", True)]
 
 
-def test_uneven_labels_get_the_weights_that_balance_them(read):
+def test_the_labels_are_counted(read):
     data = read(labeled(*[True] * 2, *[False] * 7))
-    lines = record_notices()
-    report_balance(KtoMethodConfig(), data, lines.append)
+    lines = []
+    report_labels(data, lines.append)
     assert "2 desirable and 7 undesirable" in lines[0]
-    assert lines[1].endswith("kto.desirable_weight=3.5 kto.undesirable_weight=1")
-    report_balance(KtoMethodConfig(desirable_weight=3.5), data, lines.append)
-    assert lines[2:] == lines[:1]
+    assert label_totals(data.train) == [2, 7]
 
 
 def test_each_prompt_gets_the_responses_of_the_previous_row_of_its_batch(read, tmp_path):

@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
-from rlhf_cli.data.prepare.feedback import prepare_feedback, report_balance
+from rlhf_cli.data.prepare.feedback import label_totals, prepare_feedback
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
@@ -158,11 +158,10 @@ def test_other_stages_pass_a_mapped_weight_on_as_a_column(prepare):
     assert any(line.startswith("warning") and "columns.weight" in line for line in lines)
 
 
-def test_a_label_whose_rows_all_have_weight_0_is_reported(prepare):
-    lines = []
+def test_the_totals_of_the_labels_follow_the_weights_of_the_rows(prepare):
     rows = [{"prompt": f"[{i}]", "completion": "a", "label": bool(i % 2), "ratio": i % 2} for i in range(4)]
-    report_balance(schema.KtoMethodConfig(), prepare("kto", rows, lines=lines, columns={"weight": "ratio"}), str)
-    assert any("all training responses are desirable" in line for line in lines)
+    desirable, undesirable = label_totals(prepare("kto", rows, columns={"weight": "ratio"}).train)
+    assert desirable > undesirable == 0
 
 
 def test_a_header_with_one_known_name_is_found_below_comments(prepare, tmp_path):

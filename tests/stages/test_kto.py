@@ -16,11 +16,14 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlhf_cli import api
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
+from rlhf_cli.errors import ConfigError
 from rlhf_cli.ops.ranking import area_under_curve
+from rlhf_cli.options.automatic.facts import LABEL_TOTALS
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.kto import _reward_metrics, kto_losses
 from rlhf_cli.store.manifest import read_manifest
+from tests.support.automatic import resolved
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
 from tests.support.preference_losses import preference_loss
@@ -239,6 +242,26 @@ def test_the_losses_without_a_reference_equal_plain_transformers_on_split_rows(r
     assert not list((tmp_path / "cache").glob("*/reference"))
     assert f"| 1 | {name} |" in (tmp_path / "run/model/README.md").read_text()
     assert read_manifest(tmp_path / "run")["derived"]["dpo.beta"] == {"simpo": 2, "orpo": 0.1}[loss]
+
+
+@pytest.mark.parametrize(
+    ("words", "totals", "weights"),
+    [
+        ([], [2, 7], (3.5, 1)),
+        ([], [6, 2], (1, 3)),
+        (["kto.undesirable_weight=2"], [2, 7], (1, 2)),
+        (KTO, [4, 0], (1.5, 0.5)),
+    ],
+)
+def test_the_labels_are_balanced_unless_a_weight_is_set(words, totals, weights):
+    kto = resolved(api.compose("kto", list(words)), {LABEL_TOTALS: totals}).config.kto
+    assert (kto.desirable_weight, kto.undesirable_weight) == weights
+
+
+def test_a_single_label_is_rejected_in_the_dry_run(model, tmp_path):
+    config = api.compose("kto", options(model, tmp_path, LABELED[2:]))
+    with pytest.raises(ConfigError, match=r"data\.path.*kto\.undesirable_weight=1"):
+        import_module(STAGES["kto"].module).dry_run(config, 1)
 
 
 def test_dry_runs_show_the_labels_and_plan_a_reference_only_where_one_is_loaded(model, tmp_path, capsys):

@@ -24,6 +24,7 @@ def invented_facts(changes=None):
         facts.WIDTH: 576,
         facts.CRITIC: CriticStart(576, ""),
         facts.NUM_ROWS: 20,
+        facts.LABEL_TOTALS: [5.0, 15.0],
         facts.LONGEST_ROW: 700,
         facts.NUM_RANKS: 1,
         facts.DEVICE_DTYPE: "bf16",

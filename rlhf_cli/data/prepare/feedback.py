@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import KTO_TAG, answer_row, describe_formats, to_training
@@ -40,7 +39,7 @@ from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG, make_encoder
 from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, TrainingRow, is_blank, row_digest
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import FeedbackDataConfig, KtoMethodConfig
+from rlhf_cli.options.schema import FeedbackDataConfig
 
 DESIRABLE = 0.0  # the ranks of a pair's chosen and rejected side
 UNDESIRABLE = 1.0
@@ -50,9 +49,6 @@ VERDICTS = (
     | dict.fromkeys(("yes", "good", "desirable", "positive", "up", "thumbs_up", "👍"), True)
     | dict.fromkeys(("no", "bad", "undesirable", "negative", "down", "thumbs_down", "👎"), False)
 )
-# Of the desirable responses' total weight to that of the undesirable ones. The paper recommends 1 to 4/3 (arXiv
-# 2402.01306, eq. 9); a little beyond that is not worth a warning.
-BALANCED = (0.8, 1.5)
 LAYOUTS = (
     f"KTO trains on responses with a column `label` or `{KTO_TAG}`, or on pairs:\n"
     f"{describe_formats(('text2text', 'conversation', 'paired'))}\n"
@@ -89,28 +85,19 @@ def prepare_feedback(
     )
 
 
-def report_balance(settings: KtoMethodConfig, data: PreparedComparisons, report: Report) -> None:
-    """Print how many responses each label has, and the weight that would balance them if they are uneven."""
+def report_labels(data: PreparedComparisons, report: Report) -> None:
+    """Print how many responses each label has."""
     desirable, undesirable = _label_counts(data.train)
     line = f"labels: {desirable:,} desirable and {undesirable:,} undesirable responses to train on"
     if data.eval is not None:
         line += ", {:,} and {:,} to evaluate on".format(*_label_counts(data.eval))
     report(line)
-    if not (desirable and undesirable):
-        only = "desirable" if desirable else "undesirable"
-        advice = "check the label column, data.path and data.limit"
-        notify("unbalanced_labels", f"all training responses are {only}; {advice}")
-        return
-    totals = (data.train.repeats * data.train.weights_of(np.arange(len(data.train))))[data.train.owners]
-    sides = np.array([totals[data.train.ranks == label].sum() for label in (DESIRABLE, UNDESIRABLE)])
-    ratio = settings.desirable_weight * sides[0] / (settings.undesirable_weight * sides[1])
-    if not BALANCED[0] <= ratio <= BALANCED[1]:
-        weights = sides[::-1] / sides.min()
-        notify(
-            "unbalanced_labels",
-            f"the desirable responses weigh {ratio:.2g} times as much as the undesirable ones, but KTO works"
-            f" best at 1 to 1.33. Set kto.desirable_weight={weights[0]:.3g} kto.undesirable_weight={weights[1]:.3g}",
-        )
+
+
+def label_totals(rows: ComparisonRows) -> list[float]:
+    """Return the numbers of desirable and undesirable responses, each counted with its row's repeats and weight."""
+    weights = (rows.repeats * rows.weights_of(np.arange(len(rows))))[rows.owners]
+    return [float(weights[rows.ranks == label].sum()) for label in (DESIRABLE, UNDESIRABLE)]
 
 
 def _label_counts(rows: ComparisonRows) -> tuple[int, int]:

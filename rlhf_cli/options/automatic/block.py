@@ -24,6 +24,7 @@ TUNED_OPTIONS = (
     "raft.kl_controller",
     "dpo.beta",
     "dpo.sft_coef",
+    "kto.desirable_weight",
     "data.max_length",
     "data.max_prompt_length",
     "generation.max_new_tokens",

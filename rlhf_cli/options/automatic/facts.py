@@ -87,6 +87,7 @@ REWARD_WIDTH = Fact(  # None without such a model
 )
 CRITIC = Fact("the critic's initial model", (*POLICY, *OTHER_MODELS), stored_as="critic")  # a `CriticStart`
 NUM_ROWS = Fact("the number of training rows", ("data",), stored_as="num_rows")  # with the repeats of a mixture
+LABEL_TOTALS = Fact("the weighted numbers of desirable and undesirable responses", ("data",), stored_as="label_totals")
 LONGEST_ROW = Fact("the longest row", ("data",))
 
 # --- from the hardware

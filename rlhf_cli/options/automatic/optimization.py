@@ -5,11 +5,20 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options import defaults
-from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, NUM_RANKS, NUM_ROWS, TUNING, WIDTH
+from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, LABEL_TOTALS, NUM_RANKS, NUM_ROWS, TUNING, WIDTH
 from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schedule import num_steps, rate_for_size, steps_per_epoch
-from rlhf_cli.options.schema import DpoConfig, PpoConfig, PreferenceConfig, RaftConfig, RlConfig, SupervisedConfig
+from rlhf_cli.options.schema import (
+    DpoConfig,
+    KtoConfig,
+    PpoConfig,
+    PreferenceConfig,
+    RaftConfig,
+    RlConfig,
+    SupervisedConfig,
+)
 from rlhf_cli.options.schema.options import split_function
 
 BATCH = "train.global_batch_size"
@@ -25,6 +34,7 @@ WITH_LORA = "ten times that with LoRA"
 MINI_BATCHES = "ppo.num_mini_batches"
 ROLLOUT_BATCH = "ppo.rollout_batch_size"
 STEPS_PER_EPOCH = 4
+LABEL_WEIGHTS = ("kto.desirable_weight", "kto.undesirable_weight")
 
 
 def choose_batch_size(inputs: Inputs) -> ChosenValues:
@@ -96,6 +106,20 @@ def _num_samples(inputs: Inputs) -> float:
 def choose_beta(inputs: Inputs) -> ChosenValues:
     beta = SIMPO_BETA if inputs["dpo.loss"] == "simpo" else float(inputs["dpo.beta"])
     return ChosenValues({"dpo.beta": beta}, "the usual value for this loss")
+
+
+def choose_label_weights(inputs: Inputs) -> ChosenValues:
+    """KTO works best if both labels weigh about the same in total (arXiv 2402.01306, eq. 9)."""
+    totals = inputs[LABEL_TOTALS]
+    if not min(totals):
+        problem = f"all training responses are {'desirable' if totals[0] else 'undesirable'}, but KTO needs both labels"
+        weights = " ".join(f"{key}=1" for key in LABEL_WEIGHTS)
+        advice = f"check the label column and data.limit, or set {weights} to train on one label"
+        raise ConfigError(Problem("data.path", f"{problem}; {advice}"))
+    if not all(map(inputs.is_unset, LABEL_WEIGHTS)):
+        return ChosenValues(dict.fromkeys(LABEL_WEIGHTS, 1.0), "the other label's weight is set")
+    balanced = {key: round(max(totals) / total, 3) for key, total in zip(LABEL_WEIGHTS, totals, strict=True)}
+    return ChosenValues(balanced, "both labels weigh the same in total")
 
 
 def choose_ppo_rates(inputs: Inputs) -> ChosenValues:
@@ -184,6 +208,14 @@ DPO_BETA = AutomaticRule(
     {"dpo.beta": f"0.1, or {SIMPO_BETA:g} for simpo"},
     reads=("dpo.beta", "dpo.loss"),
     choose=choose_beta,
+)
+KTO_BALANCE = AutomaticRule(
+    "label_weights",
+    KtoConfig,
+    Phase.DATA,
+    dict.fromkeys(LABEL_WEIGHTS, "for the rarer label, the ratio of their numbers; 1 if the other weight is set"),
+    reads=(LABEL_TOTALS,),
+    choose=choose_label_weights,
 )
 PPO_RATES = AutomaticRule(
     "rate",

@@ -32,6 +32,7 @@ RULES = (
     optimization.SUPERVISED_RATE,
     optimization.IMPLICIT_REWARD_RATE,
     optimization.DPO_RATE,
+    optimization.KTO_BALANCE,
     optimization.RL_LOOP_RATE,
     optimization.PPO_RATES,
     optimization.RAFT_RATE,

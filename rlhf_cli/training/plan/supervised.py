@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
@@ -17,6 +17,7 @@ from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.data.prepare.feedback import label_totals
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING
@@ -29,7 +30,7 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.estimate import MemoryEstimate, TrainingMemory
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options import schedule
-from rlhf_cli.options.automatic.facts import LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
+from rlhf_cli.options.automatic.facts import LABEL_TOTALS, LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
 from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schedule import warmup_steps
 from rlhf_cli.options.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
@@ -123,6 +124,7 @@ def data_facts(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset,
         TEMPLATE: lambda: bundle.template.name,
         WIDTH: lambda: hidden_size(model_config(config, bundle)),
         NUM_ROWS: lambda: int(data.train.repeats.sum()),
+        LABEL_TOTALS: lambda: label_totals(cast(PreparedComparisons, data).train),
         LONGEST_ROW: lambda: max(int(rows.lengths.max()) for rows in sides),
         NUM_RANKS: lambda: world_size,
     }

@@ -6,7 +6,7 @@ from typing import Literal
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.data import FeedbackDataConfig
-from rlhf_cli.options.schema.options import Options, opt, section
+from rlhf_cli.options.schema.options import FloatOrAuto, Options, UnsetFloat, opt, section
 from rlhf_cli.options.schema.stages.info import (
     INPUT_OPTIONS,
     LEARNING_RATE_PANEL,
@@ -24,8 +24,8 @@ class KtoMethodConfig(Options):
     """Kahneman-Tversky optimization (arXiv 2402.01306)."""
 
     beta: float = opt(0.1, STRENGTH_HELP, gt=0)
-    desirable_weight: float = opt(1.0, "weight of a desirable response's loss; raise it if these are rare", gt=0)
-    undesirable_weight: float = opt(1.0, "weight of an undesirable response's loss; raise it if these are rare", gt=0)
+    desirable_weight: FloatOrAuto = opt(UnsetFloat(1.0), "weight of a desirable response's loss", gt=0)
+    undesirable_weight: FloatOrAuto = opt(UnsetFloat(1.0), "weight of an undesirable response's loss", gt=0)
     share_prompts: Literal["auto", "never"] = opt("auto", f"pairs: {SHARING_HELP}")
     num_worst: int = opt(20, "number of worst-scored evaluation responses saved to samples/ at each evaluation", ge=0)
 
@@ -48,7 +48,7 @@ KTO = StageInfo(
     "kto",
     KtoConfig,
     "Kahneman-Tversky Optimization on single responses labeled good or bad",
-    most_used=f"{INPUT_OPTIONS} kto.beta kto.desirable_weight kto.undesirable_weight {SUPERVISED_OPTIONS}",
+    most_used=f"{INPUT_OPTIONS} kto.beta {SUPERVISED_OPTIONS}",
     not_applicable=f"lora.dropout {PRETRAINING_OPTIONS} data.allow_missing_prompt",
     method="KTO",
     card_settings=("kto.beta", "kto.desirable_weight", "kto.undesirable_weight"),
