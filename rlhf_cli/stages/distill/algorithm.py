@@ -60,12 +60,11 @@ class DistillLoop(IterationLoop[DistillState]):
         state: DistillState,
         generator: SampleGenerator,
         prompts: PreparedPrompts,
-        longest: int,
         checkpointer: RlCheckpointer,
         settings: DistillMethodConfig,
         text: PreparedText | None,
     ):
-        super().__init__(state, generator, prompts, longest, checkpointer)
+        super().__init__(state, generator, prompts, checkpointer)
         self.text = text
         self.distiller = Distiller(self.passes, settings)
 
@@ -100,8 +99,8 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
 
     state = DistillState(prompts.digest)
     checkpointer = RlCheckpointer(run, state)
-    config, generator, longest = start_models(config, bundle, prompts, state, checkpointer, run)
-    loop = DistillLoop(state, generator, prompts, longest, checkpointer, config.distill, text)
+    config, generator = start_models(config, bundle, prompts, state, checkpointer, run)
+    loop = DistillLoop(state, generator, prompts, checkpointer, config.distill, text)
     loop.rewind_logs()
 
     default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files

@@ -82,9 +82,9 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     inherited, lines = from_main(lambda: branch_state(run.automatic, len(prompts.train), state.data_digest))
     vars(state).update(inherited)  # a checkpoint replaces them
     checkpointer = RlCheckpointer(run, state)
-    config, generator, longest = start_models(config, bundle, prompts, state, checkpointer, run)
+    config, generator = start_models(config, bundle, prompts, state, checkpointer, run)
     models = generator.models
-    loop = IterationLoop(state, generator, prompts, longest, checkpointer)
+    loop = IterationLoop(state, generator, prompts, checkpointer)
     loop.rewind_logs()
 
     if state.value_scale is not None:

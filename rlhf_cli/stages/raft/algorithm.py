@@ -106,8 +106,8 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
 
     state = RaftState(prompts.digest)
     checkpointer = RlCheckpointer(run, state, lambda: num_models_to_keep(run.config, state))
-    config, generator, longest = start_models(config, bundle, prompts, state, checkpointer, run)
-    loop = RaftLoop(state, generator, prompts, longest, checkpointer)
+    config, generator = start_models(config, bundle, prompts, state, checkpointer, run)
+    loop = RaftLoop(state, generator, prompts, checkpointer)
     loop.rewind_logs()
 
     if run.edited_options:  # what is stored of later iterations has the scores and tool results of the old code

@@ -64,7 +64,6 @@ class IterationLoop(Generic[StateT]):
     startup.py has the steps that come before `train`.
 
     Args:
-        longest: The result of `longest_context`.
 
     Attributes:
         log: The writer of metrics; None except on rank 0.
@@ -77,7 +76,6 @@ class IterationLoop(Generic[StateT]):
         state: StateT,
         generator: SampleGenerator,
         prompts: PreparedPrompts,
-        longest: int,
         checkpointer: RlCheckpointer,
     ):
         models = generator.models

@@ -63,11 +63,11 @@ def start_models(
     state: RlState,
     checkpointer: RlCheckpointer,
     run: Run[ConfigT],
-) -> tuple[ConfigT, SampleGenerator, int]:
+) -> tuple[ConfigT, SampleGenerator]:
     """Restore the state, plan the memory, and load and try the models.
 
     Returns:
-        The config to train with, the generator of responses, and the result of `longest_context`.
+        The config to train with, and the generator of responses.
     """
     checkpoint = checkpointer.restore()
     longest = longest_context(config, prompts)
@@ -77,7 +77,7 @@ def start_models(
     generator = open_generator(models, prompts)
     config = try_models(generator, longest, run)
     forget_regraded_scores(state, checkpoint, config, run)
-    return config, generator, longest
+    return config, generator
 
 
 def load_models(
