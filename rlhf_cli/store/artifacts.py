@@ -408,7 +408,7 @@ def find_readable(path: str, *kinds: str, weights: bool = True) -> Artifact:
         check_base(found, found.base)
     elif not found.has_base(base):
         changed = f"files in {base} have changed since the adapter {found.named} was trained on it"
-        notify("changed_base", f"{changed}; restore them unless you edited them on purpose", subject=found.base)
+        notify("changed_input", f"{changed}; restore them unless you edited them on purpose", subject=found.base)
     return found
 
 

@@ -266,7 +266,7 @@ def test_a_policy_adapter_needs_only_the_weights_of_its_base(adapter, name):
     (base / name).write_text("{}")
     assert find_readable(str(adapter)).base == str(base)
     is_harmless = name in ("README.md", "generation_config.json") and "made_from" in read_manifest(adapter)
-    assert was_raised("changed_base") != is_harmless
+    assert was_raised("changed_input") != is_harmless
     (base / "model.safetensors").write_text("other weights")
     os.utime(base / "model.safetensors", (5e9, 5e9))
     with pytest.raises(ModelError, match="is not the model"):

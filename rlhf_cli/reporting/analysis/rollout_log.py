@@ -65,7 +65,7 @@ class RolloutLog:
         for text in filter(None, groups):
             size = len(text.encode())
             if total >= allowed or total + size > self.max_bytes:
-                notify("rollouts_omitted", self._describe_omission(iteration, size), subject=ROLLOUTS)
+                notify("skipped_rows", self._describe_omission(iteration, size), subject=ROLLOUTS)
                 break
             parts.append(text)
             total += size

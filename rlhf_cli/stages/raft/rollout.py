@@ -70,7 +70,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             by_source, kl, ref_logprobs = stored_measures(rows)
             selection = select(config, in_groups(stored), by_source, kl, ref_logprobs, moments, kl_coef_for)
             return selection._replace(gap=store.engine_gap())
-        notify("started_over", f"iteration {number}: its prompts are now parsed differently, so it starts again")
+        notify("stale_file", f"iteration {number}: its prompts are now parsed differently, so it starts again")
         state.tuning = None
         barrier()  # all ranks have read the responses
         if run.ranks.is_main:

@@ -42,7 +42,7 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     parts = root / result_key(with_variable_values(by_content, to_dict(run.config)))
     others = [path for path in root.glob("*") if path.is_dir() and path != parts]
     if alone and others:
-        notify("started_over", "the data, a model or a grader has changed; discarding the partial results of this run")
+        notify("stale_file", "the data, a model or a grader has changed; discarding the partial results of this run")
         for other in others:
             shutil.rmtree(other)
     parts.mkdir(parents=True, exist_ok=True)

@@ -87,7 +87,7 @@ class Checkpointer:
         if path is not None:
             self._restore_state(path, needs_weights)
         elif run.ranks.is_main and (lines := read_metrics(run.run_dir)) and lines[-1]["step"]:
-            notify("started_over", f"step {lines[-1]['step']} was reached without a checkpoint; starting over")
+            notify("stale_file", f"step {lines[-1]['step']} was reached without a checkpoint; starting over")
         run.edited_options = apply_code_changes(run.run_dir, self._state, run.say)
         if run.ranks.is_main:
             self._date_rate_changes(int(path.name.removeprefix("step_")) if path else 0)
