@@ -76,7 +76,7 @@ KINDS = {
     "rounded_adapter": Kind(
         RESULT, CHECK, "Merging has rounded away over a tenth of an adapter, or shifted its scores."
     ),
-    "failed_result": Kind(RESULT, CHECK, "The run failed with this result, which only `resume=keep` accepts."),
+    "failed_result": Kind(RESULT, CHECK, "The result is unusable, which fails a run until `resume=keep` accepts it."),
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),
     "model_not_saved": Kind(RESULT, CHECK, "A model beside the result, such as the last policy, could not be saved."),
     "stopped_ending": Kind(RESULT, CHECK, "Half of the samples no longer end.", True),

@@ -59,7 +59,7 @@ def test_a_diverged_run_fails_until_it_is_accepted(sft, capsys):
     assert cli.main(command) == 0
     assert cli.main([*later, "model.path=my run"]) == 0
     assert weights.stat().st_mtime_ns == written
-    assert "failed with this result" in Path("my run/model/README.md").read_text()
+    assert "result is unusable" in Path("my run/model/README.md").read_text()
 
 
 @pytest.mark.parametrize("stage", ["dpo", "kto", "distill"])

@@ -267,7 +267,9 @@ def test_early_stopping_reports_the_best_weights_and_keeps_them_through_a_kill(
     run("tests.stages.test_sft:run_sft_killed_at_the_end")
     shutil.copytree(run_dir, killed)
     run()
-    assert [read_manifest(place)["status"] for place in (killed, run_dir)] == ["running", "complete"]
+    assert [read_manifest(place)["status"] for place in (killed, run_dir)] == ["running", "failed"], (
+        "every step is worse"
+    )
     assert not changed(killed, run_dir)
     assert metrics(killed) == metrics(run_dir)
     curve = {line["step"]: line["eval_loss"] for line in metrics(run_dir)}

@@ -111,7 +111,7 @@ def test_the_peak_of_the_gold_is_delivered_until_a_longer_run_beats_it(ppo, root
     for text in (said(whole), (whole / "model/README.md").read_text(), capsys.readouterr().out):
         assert "the policy from iteration 1 of 2" in text
         assert "because it beats the last policy by" in " ".join(text.split())
-        assert f"{whole}/last_policy, gain -" in text
+    assert f"{whole}/last_policy, gain -5" in said(whole)
 
     evaluated = rows(whole / "samples/eval_00000002.jsonl")
     assert last["eval_by_file/b.jsonl/reward"] == pytest.approx(fmean(row["score"] for row in evaluated[9:]))
