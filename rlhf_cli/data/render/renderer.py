@@ -126,7 +126,7 @@ class Renderer:
 
     def text(self, messages: Sequence[Message], tools: Tools = None) -> str:
         """What `apply_chat_template(messages, tools=tools, tokenize=False)` returns. Raises TemplateRefusal."""
-        return self._apply(self._chat(messages), tools)
+        return self._apply(self.chat(messages), tools)
 
     def finished(self, messages: Sequence[Message], tools: Tools = None) -> str:
         """`text` of a conversation that ends with a response, without a generation prompt after that."""
@@ -136,13 +136,13 @@ class Renderer:
         """`text` with the generation prompt."""
         last = self._last_prompt  # the responses of a pair or a ranking follow the same prompt
         if last is None or last[0] != (messages, tools):
-            last = (messages, tools), self._apply(self._chat(messages), tools, add_generation_prompt=True)
+            last = (messages, tools), self._apply(self.chat(messages), tools, add_generation_prompt=True)
             self._last_prompt = last
         return last[1]
 
     def continued(self, messages: Sequence[Message], tools: Tools = None) -> str:
         """`text` without the end of the last message."""
-        return self._apply(self._chat(messages), tools, continue_final_message=True)
+        return self._apply(self.chat(messages), tools, continue_final_message=True)
 
     def refusal(self, problem: str) -> TemplateRefusal:
         return TemplateRefusal(f"the chat template ({self.template.name}) {problem}")
@@ -187,7 +187,7 @@ class Renderer:
     @cached_property
     def system_message(self) -> dict[str, Any]:
         """The default system prompt in the form that this template takes. Probes do not get it."""
-        return self._chat([Message("system", self.template.system_prompt)])[0]
+        return self.chat([Message("system", self.template.system_prompt)])[0]
 
     def _apply(self, chat: Chat, tools: Tools, **options: bool) -> str:
         tools = tools or self._tools
@@ -217,7 +217,7 @@ class Renderer:
             ) from error
         return str(texts[0])
 
-    def _chat(self, messages: Sequence[Message]) -> Chat:
+    def chat(self, messages: Sequence[Message]) -> Chat:
         """The messages in the form that this template takes."""
         if self.template.keeps_transcripts:
             messages = [m._replace(content=text) for m, text in zip(messages, written_turns(messages), strict=True)]
@@ -254,7 +254,7 @@ class Renderer:
 
     def probe(self, *messages: Message, tools: Tools = None, **options: bool) -> str:
         """The text of the probe question followed by these messages, or "" if the template rejects it."""
-        return self._try(self._chat((ASKED, *messages)), tools, **options)
+        return self._try(self.chat((ASKED, *messages)), tools, **options)
 
     @cached_property
     def _needs_parts(self) -> bool:
@@ -267,7 +267,7 @@ class Renderer:
     def image_text(self) -> str:
         """What the template renders for an image between two texts, or the whole probe if it cannot be told apart."""
         message = Message("user", QUESTION + ANSWER, images=(PlacedImage(len(QUESTION), ImageRef("", "")),))
-        text = self._try(self._chat([message]))
+        text = self._try(self.chat([message]))
         before, _, after = text.partition(QUESTION)
         in_front = before.removeprefix(self.frame.start) if before.startswith(self.frame.start) else ""  # LLaVA
         return after.partition(ANSWER)[0].strip() or in_front.strip() or text
@@ -279,7 +279,7 @@ class Renderer:
             texts = []
             for style in (CallStyle(True, False, no_content), CallStyle(False, True, no_content)):
                 calling = {"role": "assistant", "content": no_content, "tool_calls": [_styled_call(CALL, style)]}
-                text = self._try([*self._chat([ASKED]), calling], [TOOL])
+                text = self._try([*self.chat([ASKED]), calling], [TOOL])
                 texts.append(text if VALUE in text else "")
             as_object, as_text = texts
             if as_object or as_text:
@@ -297,8 +297,8 @@ class Renderer:
     @cached_property
     def _surplus_header(self) -> str:
         """The generation prompt, if the template appends it to every conversation whether asked to or not."""
-        after_question = self._try(self._chat([ASKED])).partition(QUESTION)[2]
-        after_response = self._try(self._chat([ASKED, Message("assistant", ANSWER)])).partition(ANSWER)[2]
+        after_question = self._try(self.chat([ASKED])).partition(QUESTION)[2]
+        after_response = self._try(self.chat([ASKED, Message("assistant", ANSWER)])).partition(ANSWER)[2]
         end_of_turn = re.match(rf"\s*(?:{MARK})\s*", after_response)
         if end_of_turn is None or after_question != after_response:
             return ""
@@ -321,7 +321,7 @@ class Renderer:
                 messages = [ASKED, CALLING, RESULT] if self.call_style else [ASKED, RESULT]
             else:
                 messages = [message, ASKED] if is_first else [ASKED, Message("assistant", "Yes."), message, ASKED]
-            text = self._try(self._chat(messages), [TOOL] if role == "tool" else None, add_generation_prompt=True)
+            text = self._try(self.chat(messages), [TOOL] if role == "tool" else None, add_generation_prompt=True)
             self._roles[role, is_first] = not text or ANSWER in text
         return self._roles[role, is_first]
 

@@ -32,7 +32,7 @@ def prepare_for_transformers(source: Source, folder: Path) -> list[str]:
     tokenizer = load_tokenizer(folder, trust_remote_code=source.settings.trust_remote_code)
     served = source.served_prompts()
     for name, expected in source.prompts().items():
-        chat = [message.as_dict() for message in CONVERSATIONS[name][:-1]]
+        chat = source.renderer.chat(CONVERSATIONS[name][:-1])
         found = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=True)["input_ids"]
         if found != expected:
             problem = f"apply_chat_template does not give the tokens of training: {difference(source, expected, found)}"

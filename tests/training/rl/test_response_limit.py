@@ -114,7 +114,7 @@ def write_policy(run_dir, mean_length, context=1024):
 @pytest.fixture
 def overrides(tmp_path):
     reward = write_reward_run(tmp_path / "reward")
-    return [f"data.path={write_prompts(tmp_path / 'p.jsonl')}", f"reward.sources=[{{path: {reward}}}]"]
+    return [f"data.path={write_prompts(tmp_path / 'p.jsonl')}", f"reward.sources=[{{path: {reward}, max_length: 128}}]"]
 
 
 @pytest.mark.distributed
