@@ -188,8 +188,8 @@ def test_the_check_reads_no_weights(rlhf, monkeypatch):
     monkeypatch.setattr(files, "LARGE_BYTES", 0)
     monkeypatch.setattr(files, "SETTLED_SECONDS", 0)
     os.utime("base/model.safetensors", (1, 1))
-    rlhf("sft")
-    rlhf("sft")
+    rlhf("sft", "optim.eps=0.5")
+    rlhf("sft", "optim.eps=0.5")
     assert read.count("model.safetensors") == 1, "touched weights are read once"
 
 
@@ -394,12 +394,13 @@ def test_secrets_and_neutral_variables_have_no_digest_and_may_change(rlhf, monke
     assert "finished already" in rlhf(*command)
 
 
-def test_a_variable_without_a_digest_or_a_value_is_no_change(rlhf, monkeypatch):
+def test_a_variable_without_a_digest_or_a_value_is_no_change(rlhf, monkeypatch, capsys):
     option = "data.columns={prompt: '${oc.env:CHOICE}'}"
     monkeypatch.setenv("CHOICE", "first")
     rlhf("sft", option)
     monkeypatch.delenv("CHOICE")
-    assert "finished already" in rlhf("sft")
+    assert cli.main(["sft", "run_dir=runs/sft"]) == 0
+    assert "finished already" in capsys.readouterr().err
     made_from = read_manifest(Path("runs/sft"))["made_from"]
     update_manifest(Path("runs/sft"), started_by="0.8.0", made_from=made_from | {"names": {}})
     monkeypatch.setenv("CHOICE", "second")

@@ -100,7 +100,7 @@ def test_a_resume_writes_what_was_read_and_keeps_the_originals(release, name, tm
 @pytest.mark.parametrize("stage", ["ppo", "grpo"])
 def test_a_changed_rule_is_no_conflict_but_a_changed_input_of_it_is(stage, monkeypatch):
     start(stage, LEARNED)
-    monkeypatch.setattr(rewards, "_learned_types", lambda inputs: set())
+    monkeypatch.setattr(rewards, "learned_types", lambda inputs: set())
     assert step_of(stage, *INPUTS, LEARNED, "resume=redo") is Step.RESUME
     assert step_of(stage, *INPUTS, LEARNED, "resume=redo", "reward.normalize=true") is Step.REDO
 
