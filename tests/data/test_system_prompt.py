@@ -13,8 +13,6 @@ from rlhf_cli.data.rows import DialogueRow, Message
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.save.chat_template import update_processor_templates
 from rlhf_cli.options.schema.data import PromptSourceConfig
-from rlhf_cli.reporting.closing import describe_defaults
-from rlhf_cli.store.manifest import read_manifest
 from tests.support.chat_templates import TEMPLATES, with_template
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.handoff_models import Variant, write_model
@@ -155,7 +153,7 @@ def test_the_system_message_of_all_rows_becomes_the_default(run_on_ranks, tmp_pa
     write_rows(tmp_path / "sft.jsonl", rows)
     sft = project.run("sft", *words)
     assert default_of(sft) == default_of(project.run("dpo", f"model.path={sft}")) == "be kind"
-    assert describe_defaults(read_manifest(sft)) == "the system prompt 'be kind'"
+    assert "the system prompt 'be kind'" in (tmp_path / "sft.log").read_text()
     assert default_of(project.run("sft", *words, "data.system_prompt=''", name="private")) == ""
 
     write_rows(tmp_path / "sft.jsonl", [rows[0], rows[0] | {"system": "be brief"}, *rows])

@@ -51,7 +51,8 @@ class Distiller:
     def __init__(self, passes: ForwardPasses, settings: DistillMethodConfig):
         self.settings = settings
         self.ends = passes.models.ends
-        self.teacher_prompts = passes.models.teacher_prompts
+        self.for_teacher = passes.models.for_teacher
+        self.shares_prompts = passes.models.teacher_prompts is None
         self.batching = passes.batching
         self.run = passes.run
         self.pad_id = passes.models.pad_id
@@ -64,9 +65,7 @@ class Distiller:
     @torch.no_grad()
     def read(self, samples: Sequence[Sample], parts: Sequence[range]) -> list[TeacherStates]:
         """Run the teacher over each part of the responses. Raises StopRequested."""
-        for_teacher = list(
-            map(self.teacher_prompts.rendered if self.teacher_prompts else self.ends.for_reference, samples)
-        )
+        for_teacher = list(map(self.for_teacher, samples))
         with self.teacher.gathered() as teacher:
             model = plain_model(teacher)
             module = model.get_output_embeddings()
@@ -130,7 +129,7 @@ class Distiller:
         self, samples: Sequence[Sample], for_teacher: Sequence[Sample], rows: range
     ) -> Iterator[tuple[ResponseBatch, ResponseBatch]]:
         """Yield the student's micro-batches, each with the teacher's for the same targets."""
-        if self.teacher_prompts is None:
+        if self.shares_prompts:
             yield from zip(self._batches(samples, rows), self._batches(for_teacher, rows), strict=True)
             return
         for batch in self._batches(samples, rows):  # a plan for other lengths would group the responses differently

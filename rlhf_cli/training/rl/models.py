@@ -200,14 +200,16 @@ class Models:
                     stack.enter_context(model.gathered())
             yield self.rewards
 
+    def for_teacher(self, sample: Sample) -> Sample:
+        """Return the sample as a teacher reads it."""
+        sample = self.ends.for_reference(sample)
+        return self.teacher_prompts.rendered(sample) if self.teacher_prompts else sample
+
     def log_inputs(self, samples: Sequence[Sample]) -> None:
         """Log an example of what each model has read, once after each start."""
         if samples and not self._has_logged_inputs:
             self._has_logged_inputs = True
-            for_teacher = (self.teacher_prompts.rendered if self.teacher_prompts else self.ends.for_reference)(
-                samples[0]
-            )
-            rows = rl_inputs(self.config, self.format, self.rewards.sources, samples, for_teacher)
+            rows = rl_inputs(self.config, self.format, self.rewards.sources, samples, self.for_teacher(samples[0]))
             show_inputs(self.run.display, EXAMPLE, rows, is_detail=True)
 
     def source_weights(self) -> dict[str, float]:
