@@ -49,7 +49,7 @@ class FamilyRuns:
         write_rows(folder / "sft.jsonl", [{"prompt": prompt, "response": chosen} for prompt, chosen, _ in ROWS])
         write_rows(folder / "pairs.jsonl", [dict(zip(("prompt", "chosen", "rejected"), r, strict=True)) for r in ROWS])
         write_rows(folder / "prompts.jsonl", [{"prompt": prompt} for prompt, _, _ in ROWS])
-        others = [{"prompt": prompt, "chosen": rejected, "rejected": "Ay."} for prompt, _, rejected in ROWS]
+        others = [{"prompt": chosen, "chosen": prompt, "rejected": rejected} for prompt, chosen, rejected in ROWS]
         self.held_out = f"data.eval_path={write_rows(folder / 'held_out.jsonl', others)}"
         self.reward = function(folder / "reward.py", "float(sum(map(ord, response)) % 7)")
 
