@@ -17,7 +17,8 @@ IFS=, read -ra seeds <<< "${SEEDS:-0}"
 run rlhf download sentences --to "$RUNS/data"
 run python "$example/prepare.py" "$RUNS/data/sentences/rated/film.jsonl" "$RUNS/data"
 for seed in "${seeds[@]}"; do
-    run rlhf chain sft rm merge-lora ppo raft evaluate "conf=$example/conf/chain.yaml" resume=redo \
+    run rlhf chain sft rm merge-lora ppo grpo raft generate score evaluate \
+        "conf=$example/conf/chain.yaml" resume=redo \
         "vars.example='${example//\'/\\\'}'" "vars.root='${RUNS//\'/\\\'}'" "vars.seed=$seed" \
         "vars.reader='${READER//\'/\\\'}'" "$@"
 done

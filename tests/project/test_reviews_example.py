@@ -26,6 +26,8 @@ TINY = """
     stages.ppo.ppo.num_iterations=1 stages.ppo.ppo.rollout_batch_size=8
     stages.raft.raft.num_iterations=1 stages.raft.raft.batch_size=2 stages.evaluate.data.limit=12
     stages.ppo.eval.num_prompts=4 stages.raft.eval.num_prompts=4 stages.ppo.generation.max_new_tokens=6
+    stages.grpo.ppo.num_iterations=1 stages.grpo.ppo.rollout_batch_size=8 stages.grpo.eval.num_prompts=4
+    stages.grpo.generation.max_new_tokens=6 stages.generate.generation.max_new_tokens=6 stages.generate.data.limit=12
     stages.raft.generation.max_new_tokens=6 stages.evaluate.generation.max_new_tokens=6
 """
 
@@ -132,9 +134,8 @@ def test_the_table_counts_a_good_review_as_plain_up_to_23_percent_of_praise(load
         " bad": 0.0,
         "": 0.0,
     }
-    responses = [{"response": text, "by_source": {"good": good}} for text, good in reviews.items()]
-    metrics = {"reward/good": 0.6, "reward/favorable": 0.8, "kl": 0, "length": 9}
-    lines = results["table"]({"sft": [results["Result"](metrics, responses)]}, {"superb"}).split("\n")
+    responses = [{"response": text, "good": good, "favorable": 1} for text, good in reviews.items()]
+    lines = results["table"]({"SFT": [results["with_plain"](results["Result"](0, responses), {"superb"})]}).split("\n")
     head, _, cells = ([cell.strip() for cell in line.split("|")] for line in lines)
     assert (cells[head.index("good")], cells[head.index("plain")]) == ("60%", "40%")
 
@@ -162,10 +163,15 @@ def test_the_commands_of_the_script_give_its_table_and_chart(load, tmp_path, mon
     lines = Path("my runs/results.md").read_text().split("\n")
     table = {cells[0]: cells for cells in (line.replace("|", " ").split() for line in lines if line.startswith("|"))}
     responses = rows(Path("my runs/seed3/test/responses.jsonl"))
-    for policy in ("sft", "ppo", "raft"):
-        own = [row for row in responses if row["policy"].endswith(policy)]
+    for policy in ("sft", "ppo", "grpo", "raft"):
+        own = [row for row in responses if row["policy"].endswith(f"/{policy}")]
         assert len(own) == 12
         assert table[policy.upper()][1] == f"{mean(row['score'] for row in own):.0%}"
-        assert f"{mean(row['by_source']['favorable'] for row in own):.0%}" == table[policy.upper()][4]
+        assert f"{mean(row['by_source']['favorable'] for row in own):.0%}" == table[policy.upper()][-2]
         assert "  seed: 3\n" in Path(f"my runs/seed3/{policy}/config.yaml").read_text()
-    assert Path("my runs/favorable.png").read_bytes().startswith(b"\x89PNG")
+    scores = rows(Path("my runs/seed3/scores/scores.jsonl"))
+    favorites = load("results")["best_of_n"](Path("my runs/seed3"), "base").responses
+    highest = [max(row["score"] for row in scores[first : first + 16]) for first in range(0, 12 * 16, 16)]
+    assert [row["score"] for row in favorites] == highest
+    assert table["best"][-1] == f"{math.log(16) - 15 / 16:.1f}"
+    assert Path("my runs/reviews.png").read_bytes().startswith(b"\x89PNG")
