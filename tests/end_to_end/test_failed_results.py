@@ -1,6 +1,7 @@
 """Exit code 0 means that model/ is trained and usable, and a healthy run has it however short it is."""
 
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -101,4 +102,6 @@ def test_a_run_without_a_gradient_fails_and_continues_to_a_late_success(inputs, 
     source = f"{{type: function, path: {tmp_path}/late.py, function: score}}"
     assert cli.main(rl_command(inputs, "grpo", source, 8, tmp_path / "run")) == 1
     assert "ppo.num_iterations=" in read_manifest(tmp_path / "run")["failure"]
+    copy = shutil.copytree(tmp_path / "run", tmp_path / "copy")
+    assert cli.main(["ppo", f"run_dir={copy}", "resume=keep"]) == 0
     assert cli.main(rl_command(inputs, "grpo", source, 10, tmp_path / "run")) == 0
