@@ -66,7 +66,7 @@ def train(options: argparse.Namespace, models: Path, stage: str, kl_coef: float,
     arguments = ["reward.normalize=true", "reward.moments=initial", "data.num_held_out=0", *LORA * task.has_lora]
     if stage == "raft":
         own += [f"num_iterations={task.num_iterations // 4}", f"batch_size={task.batch_size // 2}"]
-        arguments += ["train.global_batch_size=4", "train.save_every=0"]
+        arguments += [f"train.global_batch_size={task.batch_size // 8}", "train.save_every=0"]
     else:
         own += [f"num_iterations={task.num_iterations}", f"rollout_batch_size={task.batch_size}"]
         own += ["keep_final_state=false"]

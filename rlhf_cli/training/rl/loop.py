@@ -63,8 +63,6 @@ class IterationLoop(Generic[StateT]):
 
     startup.py has the steps that come before `train`.
 
-    Args:
-
     Attributes:
         log: The writer of metrics; None except on rank 0.
         ahead: The next iteration's samples by index, if they were generated together with the held-out ones.
