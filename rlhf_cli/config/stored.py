@@ -128,7 +128,8 @@ def _dropped(origin: Origin, run: StoredRun, stored: dict[str, Any], is_complete
     if not is_complete:
         dropped |= _removed_arguments(origin, run, stored)
     changed = dropped | (_changed_by_user(origin, run.path, stored) if is_complete else set())
-    if changed & composed_inputs(stored["stage"]):
+    if inputs := changed & composed_inputs(stored["stage"]):
+        dropped |= inputs
         for chosen in filter(None, (origin.chosen, read_chosen(run.path))):
             dropped.update(chosen.replaced)
     return dropped

@@ -53,7 +53,7 @@ def next_kl_coef(kl_coef: float, kl: float, num_episodes: int, settings: PpoMeth
     length: the responses' mean number of tokens.
     """
     if settings.kl_controller == "fixed":
-        return kl_coef
+        return settings.kl_coef
     assert not math.isnan(kl)
     if settings.kl_controller == "proportional":
         return settings.kl_coef * proportional_factor(kl, length)

@@ -17,6 +17,7 @@ from tests.support.automatic import resolved
 from tests.support.stored_runs import take_directory
 
 PPO = "ppo reward.sources=[{path:org/rm}]"
+RAFT = "raft reward.sources=[{path:org/rm}]"
 
 
 def compose(command, run_dir, resume="redo"):
@@ -75,6 +76,8 @@ def test_each_shown_value_is_typed_alone(tmp_path, command):
         (PPO, f"{PPO} ppo.kl_coef=0.2", Step.REDO),
         (PPO, f"{PPO} ppo.kl_coef=0.2 reward.normalize=true reward.moments=initial", Step.REDO),
         (PPO, f"{PPO} ppo.kl_coef=0.05", Step.REDO),
+        (f"{PPO} ppo.kl_coef=1 ppo.kl_controller=proportional reward.clip=9", f"{PPO} reward.clip=9", Step.REDO),
+        (f"{RAFT} raft.kl_coef=5 raft.kl_controller=proportional", RAFT, Step.REDO),
         (f"{PPO} reward.normalize=true", f"{PPO} ppo.kl_coef=0.05", Step.REDO),
     ],
 )

@@ -67,7 +67,7 @@ stages:
     data: {path: "${vars.data}/rl.jsonl", eval_path: "${vars.data}/select.jsonl"}
     reward: {sources: ["${vars.proxy}", "${vars.held_out_gold}"]}
     optim: {lr: 1.0e-3}
-    raft: {num_iterations: 7, batch_size: 32, top_fraction: 0.125, epochs: 2}
+    raft: {num_iterations: 7, batch_size: 32, top_fraction: 0.125, epochs: 2, kl_coef: 0}
     train: {seed: "${vars.seed}", global_batch_size: 8, save_every: 1, keep_checkpoints: 100}
   dpo:
     run_dir: ${vars.trained}

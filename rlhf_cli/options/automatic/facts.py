@@ -56,6 +56,8 @@ HAS_EPISODES = Fact("whether there is an environment", EPISODES, attrgetter("env
 MAY_ADD_REWARD = Fact("whether an environment may add a reward", EPISODES, attrgetter("environment.may_have_reward"))
 HAS_LEARNED_REWARD = Fact("whether the reward is learned", ("reward.sources",), attrgetter("has_learned_reward"))
 HAS_CRITIC = Fact("whether there is a critic", ("ppo.advantage", "ppo.critic"), attrgetter("ppo.has_critic"))
+# It names no option, since a branch with another controller keeps its parent's coefficient.
+SHOWN_CONTROLLER = Fact("the KL controller", (), attrgetter("algorithm.kl_controller"))
 OVERLONG_TOKENS = Fact("the length penalty", ("ppo.overlong_tokens",), attrgetter("scoring.overlong_tokens"))
 HAS_RUNNING_MOMENTS = Fact(
     "whether the total reward is normalized",

@@ -13,6 +13,7 @@ from rlhf_cli.options.automatic.facts import (
     PARENT,
     REWARD_STD,
     REWARD_WIDTH,
+    SHOWN_CONTROLLER,
 )
 from rlhf_cli.options.automatic.rewards import (
     ADVANTAGE,
@@ -55,9 +56,10 @@ def coefficient_for(width: float) -> float:
     return float(f"{SMALL_COEF * (LARGE_COEF / SMALL_COEF) ** min(max(position, 0), 1):.2g}")
 
 
-def _automatic_controller(inputs: Inputs, stage: str) -> dict[str, object]:
+def _with_controller(inputs: Inputs, stage: str, coefficient: float) -> dict[str, object]:
     """A typed coefficient is fixed, so a line that shows the automatic one must name its controller."""
-    return {key: value for key, value in inputs.unset_values(f"{stage}.kl_controller").items() if value != "fixed"}
+    controller = {} if inputs[SHOWN_CONTROLLER] == "fixed" else {f"{stage}.kl_controller": inputs[SHOWN_CONTROLLER]}
+    return {f"{stage}.kl_coef": coefficient} | controller
 
 
 def _normalizes_by_default(inputs: Inputs) -> bool:
@@ -99,19 +101,21 @@ def choose_controller(stage: str, inputs: Inputs) -> ChosenValues | None:
 
 def choose_kl_coef(stage: str, inputs: Inputs) -> ChosenValues:
     """The result is on the scale of the rewards that are trained on, like a typed coefficient."""
-    key = f"{stage}.kl_coef"
-    others = _automatic_controller(inputs, stage) | (NORMALIZED if _normalizes_by_default(inputs) else {})
+    scale = NORMALIZED if _normalizes_by_default(inputs) else {}
     if not inputs[HAS_LEARNED_REWARD] or (stage == "ppo" and inputs[KL_IN] == "loss"):
-        return ChosenValues({key: LARGE_COEF} | others, "the usual weight")
+        return ChosenValues(_with_controller(inputs, stage, LARGE_COEF) | scale, "the usual weight")
     width = inputs[REWARD_WIDTH]
     coefficient = coefficient_for(width) if width else LARGE_COEF
     owner = f"a reward model of hidden size {width}" if width else "a judge"
     if inputs[HAS_RUNNING_MOMENTS]:
-        return ChosenValues({key: coefficient} | others, f"on the normalized scale, for {owner}")
+        reason = f"on the normalized scale, for {owner}"
+        return ChosenValues(_with_controller(inputs, stage, coefficient) | scale, reason)
     std = inputs[REWARD_STD]
     if learned_types(inputs) == {"classifier"}:
-        std = max(std, LEAST_CLASSIFIER_STD * max(abs(source.weight) for source in inputs[SOURCES]))
-    return ChosenValues({key: float(f"{coefficient * std:.3g}")} | others, f"{_times(coefficient, std)}, for {owner}")
+        weight = max(abs(source.weight) for source in inputs[SOURCES] if source.type == "classifier")
+        std = max(std, LEAST_CLASSIFIER_STD * weight)
+    values = _with_controller(inputs, stage, float(f"{coefficient * std:.3g}"))
+    return ChosenValues(values, f"{_times(coefficient, std)}, for {owner}")
 
 
 def _times(coefficient: float, std: float) -> str:
@@ -127,8 +131,7 @@ def restate_kl_coef(inputs: Inputs) -> ChosenValues | None:
     if not (ignores_scale and ignores_mean) or on_raw_scale(inputs):  # a branch may have such an option
         return None
     std = inputs[REWARD_STD]
-    values = {KL_COEF: inputs[KL_COEF] * std} | _automatic_controller(inputs, "ppo")
-    return ChosenValues(values, _times(inputs[KL_COEF], std))
+    return ChosenValues(_with_controller(inputs, "ppo", inputs[KL_COEF] * std), _times(inputs[KL_COEF], std))
 
 
 def _controller_rule(config: type, stage: str) -> AutomaticRule:
@@ -151,7 +154,7 @@ def _coefficient_rule(config: type, stage: str, *reads: str) -> AutomaticRule:
         config,
         Phase.REWARD,
         {f"{stage}.kl_coef": LEARNED_PENALTY},
-        reads=(*facts, SOURCES, f"{stage}.kl_controller", *NORMALIZED, *reads),
+        reads=(*facts, SOURCES, SHOWN_CONTROLLER, *NORMALIZED, *reads),
         choose=partial(choose_kl_coef, stage),
         may_start_early=True,
     )
@@ -198,6 +201,7 @@ RAW_KL_COEF = AutomaticRule(
         *SCALE_DEPENDENT,
         *NORMALIZED,
         REWARD_STD,
+        SHOWN_CONTROLLER,
     ),
     choose=restate_kl_coef,
     stored_in=None,

@@ -157,7 +157,7 @@ def train_on_rollout(
     is_unmeasured = isinstance(loop.run.config.ppo.kl_coef, Unset)
     loop.measure_reward_scale(scores)
     ppo = loop.run.config.ppo
-    if is_unmeasured:
+    if is_unmeasured or (state.iteration == 0 and not ppo.continue_from):  # a checkpoint may predate the measurement
         state.kl_coef = float(ppo.kl_coef)
     reward_kl_coef = state.kl_coef if ppo.kl_in == "reward" else 0.0
     loop.note_initial_policy(samples)

@@ -13,7 +13,7 @@ from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.options.automatic.facts import EPISODES
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.schema import PpoConfig, to_dict
-from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.options import Unset, collect
 from rlhf_cli.options.schema.source_types import GRADING, regraded_types
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import RunningMoments
@@ -84,6 +84,8 @@ def _of_finished_run(run_dir: Path, stored: PpoConfig, config: PpoConfig, num_pr
 
 def _continues_controller(config: PpoConfig, parent: PpoConfig) -> bool:
     ppo = config.ppo
+    if isinstance(ppo.kl_coef, Unset):  # it is still to be measured, on the branch's own rewards
+        return False
     return ppo.kl_controller == "proportional" or (
         ppo.kl_controller == "adaptive" and ppo.kl_coef == parent.ppo.kl_coef
     )

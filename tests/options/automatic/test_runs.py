@@ -207,6 +207,9 @@ def test_an_unnormalized_run_measures_its_coefficient_on_the_first_rewards(train
     first, second = read_metrics(trained("grpo", "reward.normalize=false", "ppo.missing_eos=none"))[-2:]
     assert first["objective/kl_coef"] == second["objective/kl_coef"]
     assert first["objective/kl_coef"] == pytest.approx(0.2 * first["objective/scores_std"], rel=0.05)
+    parent = trained("grpo", "reward.normalize=false", "ppo.missing_eos=none")
+    branch = trained("grpo", f"ppo.continue_from={parent}", "ppo.kl_controller=fixed")
+    assert read_metrics(branch)[-1]["objective/kl_coef"] == first["objective/kl_coef"]
 
 
 def test_a_branch_takes_the_coefficient_on_the_scale_that_its_parent_has_shown(trained):

@@ -109,7 +109,7 @@ def test_the_proportional_coefficient_follows_the_kl_through_an_extension_and_a_
     ppo.run(parent, *options, "ppo.num_iterations=4")
     ppo.run(branch, *options, f"ppo.continue_from={parent}", "ppo.num_iterations=1")
     logged = [*lines(parent), *lines(branch)]
-    expected = [0.05, *(0.05 * max(1, line["objective/kl"] / 6) for line in logged[:-1])]
+    expected = [0.05, *(0.05 * min(max(1, line["objective/kl"] / 6), 4) for line in logged[:-1])]
     assert [line["objective/kl_coef"] for line in logged] == pytest.approx(expected)
     assert min(expected[2], expected[4]) > 0.05, "at the extension and at the branch"
 

@@ -37,7 +37,9 @@ class RaftMethodConfig(RlMethodConfig):
         " response to each of K x batch_size prompts and keep the best batch_size overall",
     )
     kl_coef: FloatOrAuto = opt(
-        UnsetFloat(0.05), "rank by reward - kl_coef x log(policy / reference) of the response", ge=0
+        UnsetFloat(0.05),
+        "rank by reward - kl_coef x log(policy / reference) of the response, on the scale of the reward",
+        ge=0,
     )
     kl_controller: Literal["fixed", "proportional"] = opt("fixed", PROPORTIONAL_HELP)
     soft_temperature: float | None = opt(
