@@ -58,7 +58,7 @@ from harness.race import Goal, ProgramFailed, Trial, race, save_trial, saved_tri
 from harness.rate_search import best_rate, next_rate, search
 
 REQUIREMENTS = {"ppo": TRL_WITH_PPO, "grpo": TRL}
-# Published values, the same for both programs. PPO's is about 0.05 times the standard deviation of the example's rewards.
+# Published values for both programs. PPO's is about 0.05 times the standard deviation of the example's rewards.
 KL_COEFS = {"ppo": 0.1, "grpo": 0.04}
 SIZES = {"batch": 32, "mini-batches": 4, "group-size": 4, "response": 48, "max-iterations": 30}
 PEER = "trl"
