@@ -123,7 +123,7 @@ class Source:
         files: Local files. Empty for a dataset on the Hub or one that `save_to_disk` wrote.
         sheet: The sheet of a workbook, if the entry names one.
         splits: The files of each split of a folder, if `split` is an expression such as "train[:100]".
-        notes: Remarks on which files were chosen.
+        notes: Remarks on which files were chosen, and on how complete they are.
         entries_with: For a mapped column that one of its files lacks, an entry that has it, with all its columns.
         column_types: The result of `cells.column_types` for each table that was read, by the number of its file.
         stats: Statistics of the last pass over the rows.
@@ -313,8 +313,6 @@ def _warn_of_chosen_files(sources: Iterable[Source]) -> None:
     for source in sources:
         for text in source.notes:
             notify("unused_path", text)
-        for text in chain.from_iterable(map(annotation_notes, source.files)):
-            notify("suspect_data", text)
 
 
 def with_recorded_commits(data: SourceConfig, infos: Sequence[Mapping[str, Any]]) -> SourceConfig:
@@ -340,6 +338,7 @@ def open_source(
     with _blaming(key):
         _locate(source)
         for file in source.files:
+            source.notes += annotation_notes(file)
             _check_file(file)
     return source
 
