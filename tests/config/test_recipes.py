@@ -224,7 +224,9 @@ ROWS: dict[str, Callable[[int, str, str], dict[str, Any]]] = {
 
 def write_data(folder: Path, kind: str, is_prompts: bool) -> list[str]:
     """The words that name rows of which a letter is a token; the longest fills all the place that there is."""
-    (folder / "play.txt").write_text(PLAY * 60, encoding="utf-8")
+    (folder / "play.txt").write_text(
+        "".join(f"{i}. {line}\n" for i, line in enumerate(PLAY.splitlines() * 60)), encoding="utf-8"
+    )
     if kind == "play":
         return ["data.path=play.txt"]
     long = "speak, " * 700

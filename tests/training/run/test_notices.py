@@ -85,7 +85,7 @@ def test_a_failed_job_keeps_what_rank_0_did_not_collect(shown, tmp_path, capsys)
     notices.install(Handler(None, tmp_path))
     notify("few_steps", "already shown")
     notify("server_failed", "on rank 5")
-    job._settle(tmp_path, JobResult(1, "a rank failed"), follows=False)
+    job._settle(tmp_path, None, JobResult(1, "a rank failed"), follows=False)
     assert capsys.readouterr().err == "warning: on rank 5\n"
     assert [notice.name for notice in stored(tmp_path)] == ["few_steps", "server_failed"]
 

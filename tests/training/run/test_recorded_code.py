@@ -128,12 +128,12 @@ def test_stored_responses_follow_the_code_of_the_environment(words):
     assert [folders.index(each) for each in folders] == [0, 0, 2, 3]
 
 
-def test_a_restart_without_a_checkpoint_names_the_edit(notice_handler):
+def test_a_restart_without_a_checkpoint_logs_the_edit(caplog):
+    caplog.set_level("INFO")
     begin(has_checkpoint=False)
     Path("scale.py").write_text("A = 2")
     assert begin()["code_changes"] == []
-    ((code, _, message, _),) = notice_handler.notices
-    assert (code, "scale.py" in message) == ("changed_input", True)
+    assert "scale.py has changed" in caplog.text
 
 
 def test_the_copy_keeps_each_version(notice_handler):
