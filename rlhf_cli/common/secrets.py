@@ -16,7 +16,11 @@ ASSIGNMENT = re.compile(
     rf"""({SECRET_WORD}[\w.-]*['"]?\s*[:=]\s*)('(?:\\.|[^'])*'|"(?:\\.|[^"])*"|\$\{{[^}}]*}}|[\[{{].*|[^,}}\]]+)""",
     re.IGNORECASE | re.DOTALL,
 )
-NOT_SECRET = re.compile(r"""['"]?\$\{[^}]*}['"]?|[-+]?[\d.]+(e[-+]?\d+)?|true|false|null""", re.IGNORECASE)
+NOT_SECRET = re.compile(r"""['"]?\$\{[^}]*}['"]?|true|false|null""", re.IGNORECASE)
+NUMBER = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?", re.IGNORECASE)
+NUMERIC_SECRET = re.compile(
+    r"(pass(word|wd)?|secret|api.?key)\W*$", re.IGNORECASE
+)  # unlike pad_token_id, or a sort key
 
 
 def is_secret(key: str) -> bool:
@@ -29,7 +33,9 @@ def masked_word(word: str) -> str:
     """Return a word of a command line without the secrets of its URLs and keyword arguments."""
 
     def hide(found: re.Match[str]) -> str:
-        return found[0] if NOT_SECRET.fullmatch(found[2].strip()) else found[1] + HIDDEN
+        value = found[2].strip()
+        is_plain_number = NUMBER.fullmatch(value) and not NUMERIC_SECRET.search(found.string[: found.end(1)])
+        return found[0] if is_plain_number or NOT_SECRET.fullmatch(value) else found[1] + HIDDEN
 
     start = next(ARGUMENTS_START.finditer(word)).end()
     return masked(word[:start] + ASSIGNMENT.sub(hide, word[start:]))

@@ -1,7 +1,6 @@
 """After any history of stages, a conversation has one form in every layout and in transformers, or a run stops."""
 
 import random
-from contextlib import suppress
 
 import pytest
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
@@ -161,5 +160,8 @@ def test_a_conversation_has_one_form_after_any_history(seed, run_on_ranks, tmp_p
             expected = tokenizer.apply_chat_template(CHAT, add_generation_prompt=True, return_dict=False)
             assert policy_tokens(run, tmp_path, layout) == expected, (history, layout)
         elif not has_chosen_none:
-            with suppress(DataError):
-                assert "Who?Me." not in tokenizer.decode(policy_tokens(run, tmp_path, layout)), (history, layout)
+            try:
+                text = tokenizer.decode(policy_tokens(run, tmp_path, layout))
+            except DataError as error:
+                text = "rejected" if "strict_template=false" in str(error) else pytest.fail(str(error))
+            assert "Who?Me." not in text, (history, layout)

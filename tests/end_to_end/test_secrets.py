@@ -22,6 +22,8 @@ SOURCE = "reward.sources=[{type: function, path: r.py, function: f, kwargs: {api
     ("word", "shown"),
     [
         ("reward.sources.0.kwargs.api_key=a-b c", "reward.sources.0.kwargs.api_key=***"),
+        (SOURCE % "12345678", SOURCE % "***"),
+        ("ppo.loss_kwargs={pad_token_id: 151643}", None),
         ("+vars.token=abc", "+vars.token=***"),
         ("generation.vllm.arguments={hf_token: abc, a: b}", "generation.vllm.arguments={hf_token: ***, a: b}"),
         (SOURCE % "'a,}b'", SOURCE % "***"),
@@ -35,10 +37,11 @@ def test_a_command_is_shown_without_its_secrets(word, shown):
     assert masked_word(word) == (shown or word)
 
 
-def test_trackers_get_no_typed_key(tmp_path, monkeypatch):
+@pytest.mark.parametrize("key", ["typed-1", "12345678"])
+def test_trackers_get_no_typed_key(tmp_path, monkeypatch, key):
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(__spec__=ModuleSpec("wandb", None)))
     monkeypatch.setattr(trackers, "Delivery", lambda name, tracker: tracker)
-    values = compose_stage("grpo", [SOURCE % "typed-1"]).values
+    values = compose_stage("grpo", [SOURCE % key]).values
     (tracker,) = trackers.open_trackers(tmp_path, LoggingConfig(wandb=True), "run", values)
     assert "'api_key': '***'" in str(vars(tracker))
 

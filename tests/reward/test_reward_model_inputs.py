@@ -174,7 +174,10 @@ def test_a_response_that_cannot_fit_is_rejected_unless_the_source_sets_a_length(
         check_model_inputs(config, lambda: texts)
 
 
-@pytest.mark.parametrize(("options", "is_lowered"), [("", True), (", max_length: 100", False)])
+@pytest.mark.parametrize(
+    ("options", "is_lowered"),
+    [("", True), (", max_length: 100", False), (", weight: 0}, {type: math", False), (", where: {a: b}", False)],
+)
 def test_the_automatic_response_limit_fits_the_reward_model(tmp_path, options, is_lowered):
     write_model(tmp_path / "rm", positions=100)
     write_model(tmp_path / "context")

@@ -11,6 +11,7 @@ from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.read.folders import folder_splits, held_out_splits
 from rlhf_cli.errors import CheckpointError
 
 PreparedT = TypeVar("PreparedT", PreparedText, PreparedComparisons, PreparedPrompts)
@@ -60,13 +61,19 @@ def data_changed(run_dir: Path, changed: list[str]) -> CheckpointError:
     return CheckpointError(f"{problem}; restore it, or use another run_dir")
 
 
+def _has_skipped_files(path: Path) -> bool:
+    """Whether it is a folder without a training split, whose held-out files another parser may have read too."""
+    splits = folder_splits(path, None, lambda _: None) if path.is_dir() else {}
+    return "train" not in splits and bool(held_out_splits(splits))
+
+
 def edited_files(old: Record, new: Record) -> list[str]:
     """The sources whose content differs. Another parser may have read other files of a directory."""
     edited = []
     for then, now in zip(old.sources, new.sources, strict=False):
         is_same = then.get("digest") == now["digest"]
         path = Path(now["path"]).expanduser()
-        has_same_files = path.is_file() or old.parser == new.parser or (old.parser and not path.is_dir())
+        has_same_files = path.is_file() or old.parser == new.parser or (old.parser and not _has_skipped_files(path))
         if not is_same and has_same_files:
             edited.append(now["path"])
         elif is_same and then.get("images_digest") != now.get("images_digest"):

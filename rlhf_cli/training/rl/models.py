@@ -290,7 +290,7 @@ class Models:
         if config.lora.enabled:
             self._base = shared_copy(model)
         trained = make_trainable(model, config, start, self.run.say, num_tokens)
-        check_untrained_tokens(trained, config, self.bundle, self.ends.policy)
+        check_untrained_tokens(trained, config, self.bundle, self.ends.policy, self.is_resumed)
         prepare_expert_adapters(trained, self.run)  # before the snapshot, so that the reference rounds alike
         self._initial_policy = self._base
         if config.lora.enabled and self._start.adapter is not None:

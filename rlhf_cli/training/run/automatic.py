@@ -24,6 +24,7 @@ from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schema.edits import option_in, with_values
 from rlhf_cli.options.schema.options import check
 from rlhf_cli.reward.model.info import inspect_model
+from rlhf_cli.reward.model.reader import reader_without_weights
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store import artifacts
 from rlhf_cli.store.manifest import read_manifest
@@ -130,12 +131,13 @@ def _shortest_context(config: Any) -> int:
 
 
 def _reward_context(config: Any) -> int:
+    """A source for only some rows does not shorten the responses to all others; `check_response_limit` rejects it."""
     sources = config.reward.sources if hasattr(config, "reward") else []
     lengths = [sys.maxsize]
     for number, source in enumerate(sources):
-        if source.reads_whole_response:
+        if source.reads_whole_response and not source.where:
             with suppress(ModelError):  # as in `_context_of`
-                lengths.append(inspect_model(source, f"reward.sources[{number}]", normalize=False).max_length)
+                lengths.append(reader_without_weights(source, source.type, number).max_length)
     return min(lengths)
 
 

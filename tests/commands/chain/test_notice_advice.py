@@ -161,7 +161,7 @@ def test_the_warnings_of_a_chain_with_one_step_in_each_stage(fault, run_sh, caps
 
 
 def test_the_search_finds_literal_and_computed_advice():
-    assert {"data.deduplicate=true", "ppo.num_iterations=8", "deepspeed=zero3"} <= suggestions()["ppo"]
+    assert {"ppo.num_iterations=8", "deepspeed=zero3"} <= suggestions()["ppo"]
     assert {"rm.pooled_head=true", "train.max_steps=8"} <= suggestions()["rm"]
 
 

@@ -8,6 +8,7 @@ import pytest
 from rlhf_cli.common.notices import was_raised
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
 from rlhf_cli.data.prepare.prompts import prepare_prompts
+from rlhf_cli.data.prepare.record import Record, edited_files
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
@@ -88,3 +89,13 @@ def test_a_run_trains_as_on_a_file_without_the_held_out_rows(run_on_ranks, tmp_p
         assert not np.isin(np.load(tmp_path / name / HELD_OUT_ROWS), np.load(tmp_path / name / TRAINED_ROWS)).any()
     assert losses[0]
     assert losses[0] == pytest.approx(losses[1], rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("names", "is_edited"), [(["a", "b"], True), (["train", "test"], True), (["a", "test"], False)]
+)
+def test_another_parser_sees_an_edited_folder_unless_it_skips_files(tmp_path, names, is_edited):
+    for name in names:
+        write_rows(tmp_path / f"{name}.jsonl", [{"text": name}])
+    old, new = (Record("", f"0.1/{n}", "", None, [{"path": str(tmp_path), "digest": n}], {}) for n in "89")
+    assert bool(edited_files(old, new)) == is_edited

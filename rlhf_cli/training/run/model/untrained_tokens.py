@@ -97,7 +97,7 @@ def train_untrained_tokens(
             return
         ids = _find_untrained(layers, rows, tokenizer)
     if ids and (remedy := _remedy_if_untrainable(model, layers, config)):
-        _report(ids, tokenizer, remedy, rejects=config.model.untrained_tokens == "train")
+        _report(ids, tokenizer, remedy, rejects=config.model.untrained_tokens == "train" and not resumes)
         ids = []
     if ids:
         for group in _group_by_weight(layers):
@@ -143,7 +143,7 @@ def _group_by_weight(layers: list[Any]) -> list[list[Any]]:
 
 
 def check_untrained_tokens(
-    model: nn.Module, config: RlConfig, bundle: TokenizerBundle, end_ids: Sequence[int] = ()
+    model: nn.Module, config: RlConfig, bundle: TokenizerBundle, end_ids: Sequence[int] = (), resumes: bool = False
 ) -> None:
     """Warn if an RL policy's frozen head cannot tell apart the tokens that structure a response. All ranks call it.
 
@@ -151,6 +151,7 @@ def check_untrained_tokens(
 
     Args:
         end_ids: End tokens that count as one outcome, so that the policy needs only one of them.
+        resumes: The run has trained already, so it is not rejected.
 
     Raises:
         ModelError: It can generate no token that ends a response.
@@ -161,7 +162,7 @@ def check_untrained_tokens(
     if not set(end_ids) <= set(ids):
         ids = [token for token in ids if token not in end_ids]
     if ids:
-        rejects = config.model.untrained_tokens == "train" and not _can_end(model, config, bundle)
+        rejects = config.model.untrained_tokens == "train" and not (resumes or _can_end(model, config, bundle))
         _report(ids, bundle.tokenizer, "Run `rlhf sft` first, which trains their rows", rejects)
 
 
