@@ -101,6 +101,12 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
     num_changed = count_changed_tensors(model, inputs.adapter)
     kept = KeptChange()
     merged, metrics = merge_layers(model, settings, run_dir, display, kept)
+    has_kept_its_start = (inputs.manifest.get("metrics") or {}).get("best_step") == 0  # as a continued reward model may
+    if kept.is_idle and not has_kept_its_start:
+        raise ModelError(
+            f"the adapter {settings.adapter} has no effect: merging it changes no weight of its base. Check that"
+            " lora_alpha in its adapter_config.json is not 0, and that it was saved after training"
+        )
     is_finer = settings.output_dtype == "auto" and not keeps_adapter(metrics)
     if is_finer:
         del model, merged  # and with them their files
@@ -385,11 +391,6 @@ def merge_layers(
 
     display.start(0, num_layers, "layer")
     merged = merge_adapter(model, store, kept)
-    if kept.is_idle:
-        raise ModelError(
-            f"the adapter {config.adapter} has no effect: merging it changes no weight of its base. Check that"
-            " lora_alpha in its adapter_config.json is not 0, and that it was saved after training"
-        )
     display.stop()
     for parameter in merged.parameters():
         dtype = DTYPES.get(config.output_dtype, parameter.dtype)
