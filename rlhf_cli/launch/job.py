@@ -187,10 +187,10 @@ def _execute(plan: Plan) -> Outcome:
 
 
 def _log_unused_options(composed: Composed, path: Path) -> None:
-    path.parent.mkdir(exist_ok=True)
-    with path.open("a", encoding="utf-8") as log:
-        for line in (*composed.draft.skipped, *unused_options(composed.config, composed.origin.merged.own_values)):
-            print(message(str(line)), file=log)
+    if lines := [*composed.draft.skipped, *unused_options(composed.config, composed.origin.merged.own_values)]:
+        path.parent.mkdir(exist_ok=True)
+        with path.open("a", encoding="utf-8") as log:
+            log.writelines(f"{message(str(line))}\n" for line in lines)
 
 
 def _tell_reasons(plan: Plan) -> None:
