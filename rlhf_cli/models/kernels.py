@@ -37,6 +37,6 @@ def warn_of_missing_kernels(model: nn.Module) -> None:
         command = ["pip", "install", "--no-build-isolation", *(REQUIREMENTS[package] for package in missing)]
         causes.append(f"to add them, run: {shlex.join(command)}")
     if causes:
-        name = model.config.model_type
+        name = str(model.config.model_type)
         problem = f"{name} lacks GPU kernels and uses a slow PyTorch fallback"
         notify("installation", "; ".join([problem, *causes]), subject=name)

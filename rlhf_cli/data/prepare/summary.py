@@ -92,7 +92,7 @@ def report_mixture(
         if held_out is not None or data.weights is not None:
             epoch = f"{samples.sum():,} samples per epoch, {samples.mean():.0%} of all"
             report(f"data: {path}: {num_trained:,} rows to train on ({epoch}), {num_held_out:,} held out")
-        dropped = Counter(infos[number]["dropped"])
+        dropped: Counter[str] = Counter(infos[number]["dropped"])
         if dropped and not infos[number]["kept"] and not dropped["duplicate"]:
             reject_unless_skipped(f"data.path: all rows of {path} were dropped ({_reasons(dropped)})", data)
         elif not num_trained:

@@ -78,7 +78,7 @@ class IterationLoop(Generic[StateT]):
     ):
         models = generator.models
         self.models = models
-        self.run = models.run
+        self.run: Run[Any] = models.run
         self.config = models.config
         self.state = state
         self.generator = generator

@@ -26,7 +26,7 @@ from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.leakage import prompt_digests, row_digests
 from rlhf_cli.training.run.session import Run
 
-DatasetT = TypeVar("DatasetT", PreparedText, PreparedComparisons)
+DatasetT = TypeVar("DatasetT", bound=PreparedText | PreparedComparisons)
 
 HELD_OUT = "held out"
 TAX = "in eval.tax_path"
@@ -72,7 +72,7 @@ def without_held_out_prompts(prompts: PreparedPrompts, run: Run[Any] | None) -> 
         return prompts
     held_out = set(map(_problem, prompts.eval))
     is_held_out = shares_text.copy()
-    is_held_out[shares_text] = [_problem(prompts.train[index]) in held_out for index in np.flatnonzero(shares_text)]
+    is_held_out[shares_text] = [_problem(prompts.train[int(i)]) in held_out for i in np.flatnonzero(shares_text)]
     removed = _removed(is_held_out, shares_text, "prompt")
     _report(int(removed.sum()), len(removed), HELD_OUT, run)
     return prompts._replace(train=select_prompts(prompts.train, np.flatnonzero(~removed)))
