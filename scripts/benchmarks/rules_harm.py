@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Whether the rules of overoptimization.py keep a tiny policy from learning what a reward model rightly prefers.
+"""Whether the KL penalty keeps a tiny policy from learning what a reward model rightly prefers.
 
     python scripts/benchmarks/rules_harm.py --out runs/harm
 
 The policy starts uniform over 16 letters and its end token, and writes two tokens. A function stands in for the
-reward model, with its normalization and KL penalty. It gives each response a score from N(0, 1), fixed by the seed.
+reward model, with its normalization and the proportional controller. A coefficient is thus in standard deviations of
+the first rewards. Each response has a score from N(0, 1), fixed by the seed.
 
 - `rare`: one answer, with an initial probability of 0.35%, scores 6. The result is its fraction in the last 10 batches.
 - `long`: responses have three tokens, and each right letter adds 3. The result is as in `rare`. Only here can the KL
@@ -31,7 +32,6 @@ LETTERS = "abcdefghijklmnop"
 ANSWER = "fca"
 NUM_TOKENS = {"rare": 2, "long": 3, "offsets": 2}
 TASKS = list(NUM_TOKENS)
-RULES = {"fixed": [], "proportional": ["ppo.kl_controller=proportional"], "cap": ["reward.clip=2"], "win": []}
 NUM_ITERATIONS = 40
 
 
@@ -42,12 +42,8 @@ def quality(response: str, task: str, seed: int) -> float:
     return bonus + random.Random(f"{seed} {response}").gauss(0, 1)
 
 
-def reward(prompts: list[str], responses: list[str], task: str, rule: str, seed: int) -> list[float]:
+def reward(prompts: list[str], responses: list[str], task: str, seed: int) -> list[float]:
     scores = torch.tensor([quality(response, task, seed) for response in responses])
-    if rule == "win":  # against one response of the initial policy, which has the same offset
-        tokens = [random.Random(prompt).choices(f"{LETTERS}.", k=NUM_TOKENS[task]) for prompt in prompts]
-        initial = torch.tensor([quality("".join(each).partition(".")[0], task, seed) for each in tokens])
-        return torch.sigmoid(scores - initial).tolist()
     if task == "offsets":
         scores += torch.tensor([random.Random(prompt).gauss(0, 5) for prompt in prompts])
     return scores.tolist()
@@ -67,15 +63,18 @@ def write_inputs(out: Path) -> None:
     write_rows(out / "prompts.jsonl", [{"prompt": prompt} for prompt in prompts])
 
 
-def result(out: Path, task: str, rule: str, seed: int) -> float:
-    run_dir = out / f"{task}_{rule}_seed{seed}"
+def result(options: argparse.Namespace, task: str, kl_coef: float, seed: int) -> float:
+    out = options.out
+    run_dir = out / "_".join([task, str(kl_coef), *options.set, f"seed{seed}"]).replace("=", "-")
     source = f"type: function, path: {Path(__file__).resolve()}, function: reward"
     arguments = [f"model.path={out}/policy", f"data.path={out}/prompts.jsonl", f"run_dir={run_dir}"]
-    arguments += [f"reward.sources=[{{{source}, kwargs: {{task: {task}, rule: {rule}, seed: {seed}}}}}]"]
-    arguments += ["reward.normalize=true", "reward.moments=initial", "ppo.kl_coef=0.05", *RULES[rule]]
+    arguments += [f"reward.sources=[{{{source}, kwargs: {{task: {task}, seed: {seed}}}}}]"]
+    arguments += ["reward.normalize=true", "reward.moments=initial"]
+    arguments += [f"ppo.kl_coef={kl_coef}", "ppo.kl_controller=proportional"]
     arguments += [f"generation.max_new_tokens={NUM_TOKENS[task]}", "generation.batch_size=256"]
     arguments += [f"ppo.num_iterations={NUM_ITERATIONS}", "ppo.rollout_batch_size=256", "train.micro_batch_size=128"]
-    rlhf("ppo", *arguments, "optim.lr=2e-3", "logging.tensorboard=false", "resume=keep", f"train.seed={seed}")
+    arguments += ["optim.lr=2e-3", "logging.tensorboard=false", "resume=keep", f"train.seed={seed}"]
+    rlhf("ppo", *arguments, *options.set)
     batches = sorted(run_dir.glob("rollouts/iteration_*.jsonl"))[-10:]
     responses = [row["response"] for path in batches for row in read_rows(path)]
     if task == "offsets":
@@ -86,16 +85,19 @@ def result(out: Path, task: str, rule: str, seed: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, required=True, help="directory for the runs")
-    parser.add_argument("--rules", nargs="+", choices=list(RULES), default=list(RULES))
+    parser.add_argument("--kl-coefs", type=float, nargs="+", default=[0.05, 0.1, 0.2])
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
+    parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="further options of every run")
     options = parser.parse_args()
     if not (options.out / "prompts.jsonl").exists():
         write_inputs(options.out)
     table = []
-    for rule in options.rules:
-        results = {task: [result(options.out, task, rule, seed) for seed in options.seeds] for task in options.tasks}
-        table.append({"rule": rule} | {task: ", ".join(map("{:.2f}".format, each)) for task, each in results.items()})
+    for kl_coef in options.kl_coefs:
+        row = {"KL coefficient": str(kl_coef)}
+        for task in options.tasks:
+            row[task] = ", ".join(f"{result(options, task, kl_coef, seed):.2f}" for seed in options.seeds)
+        table.append(row)
     print(markdown(table))
 
 
