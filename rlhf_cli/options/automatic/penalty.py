@@ -31,6 +31,7 @@ from rlhf_cli.options.automatic.rewards import (
 from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schema import PpoConfig, RaftConfig
 from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.options.schema.options import Unset
 
 KL_IN = "ppo.kl_in"
 ESTIMATOR = "ppo.kl_estimator"
@@ -99,8 +100,10 @@ def choose_controller(stage: str, inputs: Inputs) -> ChosenValues | None:
     return ChosenValues({controller: "proportional"}, "against over-optimization of a learned reward")
 
 
-def choose_kl_coef(stage: str, inputs: Inputs) -> ChosenValues:
+def choose_kl_coef(stage: str, inputs: Inputs) -> ChosenValues | None:
     """The result is on the scale of the rewards that are trained on, like a typed coefficient."""
+    if not isinstance(inputs[f"{stage}.kl_coef"], Unset):  # an earlier rule has chosen it
+        return None
     scale = NORMALIZED if _normalizes_by_default(inputs) else {}
     if not inputs[HAS_LEARNED_REWARD] or (stage == "ppo" and inputs[KL_IN] == "loss"):
         return ChosenValues(_with_controller(inputs, stage, LARGE_COEF) | scale, "the usual weight")
@@ -154,7 +157,7 @@ def _coefficient_rule(config: type, stage: str, *reads: str) -> AutomaticRule:
         config,
         Phase.REWARD,
         {f"{stage}.kl_coef": LEARNED_PENALTY},
-        reads=(*facts, SOURCES, SHOWN_CONTROLLER, *NORMALIZED, *reads),
+        reads=(*facts, f"{stage}.kl_coef", SOURCES, SHOWN_CONTROLLER, *NORMALIZED, *reads),
         choose=partial(choose_kl_coef, stage),
         may_start_early=True,
     )

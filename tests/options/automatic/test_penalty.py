@@ -2,7 +2,6 @@
 
 import pytest
 
-from rlhf_cli import api
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.ops.kl import proportional_factor
 from rlhf_cli.options.automatic import facts
@@ -13,10 +12,14 @@ MODEL = "reward.sources=[{path:org/rm}]"
 STD = 4.0  # of the invented first rewards
 
 
+def as_trained(stage, words, changes=None):
+    composed = compose_stage(stage, words)
+    return resolved(composed.config, changes, composed=composed.origin.chosen.lines).config
+
+
 def per_std(stage, words, changes):
     """The coefficient that a run uses, in standard deviations of the rewards that it trains on."""
-    composed = compose_stage(stage, words)
-    config = resolved(composed.config, changes, composed=composed.origin.chosen.lines).config
+    config = as_trained(stage, words, changes)
     assert config.algorithm.kl_controller == "proportional"
     assert stage == "raft" or (config.ppo.kl_in, config.ppo.kl_estimator) == ("reward", "k1")
     return config.algorithm.kl_coef / (1 if config.reward.has_running_moments else STD)
@@ -27,6 +30,12 @@ def per_std(stage, words, changes):
 def test_the_coefficient_falls_with_the_reward_models_size(stage, words):
     expected = {64: 0.2, 768: 0.2, 1774: 0.1, 4096: 0.05, 8192: 0.05, None: 0.05}  # 1774 is the geometric mean
     assert {width: per_std(stage, [MODEL, *words], {facts.REWARD_WIDTH: width}) for width in expected} == expected
+
+
+@pytest.mark.parametrize(("stage", "expected"), [("ppo", 0.05), ("grpo", 0), ("raft", 0)])
+def test_only_ppo_has_a_penalty_under_a_verifier(stage, expected):
+    algorithm = as_trained(stage, ["reward.sources=[{type:math}]"]).algorithm
+    assert (algorithm.kl_coef, algorithm.kl_controller) == (expected, "fixed")
 
 
 def test_a_classifier_of_a_rare_label_keeps_a_penalty():
@@ -43,7 +52,7 @@ def test_stored_runs_and_their_branches_keep_their_penalty(tmp_path, monkeypatch
     monkeypatch.chdir(tmp_path)
     commands = read_json("0.10.0", "commands.json")
     for resume in "resume=auto", "resume=redo":
-        assert api.compose("raft", [*commands["raft"][1:], resume]).raft.kl_coef == 0
+        assert as_trained("raft", [*commands["raft"][1:], resume]).raft.kl_coef == 0
     for words in commands["grpo"][1:], ["ppo.continue_from=runs/grpo"]:
-        ppo = api.compose("grpo", words).ppo
+        ppo = as_trained("grpo", words).ppo
         assert (ppo.kl_coef, ppo.kl_in, ppo.kl_controller) == (0.04, "loss", "proportional")
