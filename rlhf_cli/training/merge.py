@@ -101,8 +101,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
     num_changed = count_changed_tensors(model, inputs.adapter)
     kept = KeptChange()
     merged, metrics = merge_layers(model, settings, run_dir, display, kept)
-    has_kept_its_start = (inputs.manifest.get("metrics") or {}).get("best_step") == 0  # as a continued reward model may
-    if kept.is_idle and not has_kept_its_start:
+    if kept.is_idle and "stage" not in inputs.manifest:  # a run has judged its own result, which may be its start
         raise ModelError(
             f"the adapter {settings.adapter} has no effect: merging it changes no weight of its base. Check that"
             " lora_alpha in its adapter_config.json is not 0, and that it was saved after training"
