@@ -18,9 +18,8 @@ ASSIGNMENT = re.compile(
 )
 NOT_SECRET = re.compile(r"""['"]?\$\{[^}]*}['"]?|true|false|null""", re.IGNORECASE)
 NUMBER = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?", re.IGNORECASE)
-NUMERIC_SECRET = re.compile(
-    r"(pass(word|wd)?|secret|api.?key)\W*$", re.IGNORECASE
-)  # unlike pad_token_id, or a sort key
+# The names under which a number is a secret too, unlike pad_token_id, min_pass or a sort key.
+NUMERIC_SECRET = re.compile(r"(passw(or)?d|secret|api.?key)\W*$", re.IGNORECASE)
 
 
 def is_secret(key: str) -> bool:

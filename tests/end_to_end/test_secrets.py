@@ -29,7 +29,7 @@ SOURCE = "reward.sources=[{type: function, path: r.py, function: f, kwargs: {api
         (SOURCE % "'a,}b'", SOURCE % "***"),
         ('x=[{kwargs: {headers: {X-Api-Key: "a b"}}}]', "x=[{kwargs: {headers: {X-Api-Key: ***}}}]"),
         (SOURCE % "'${oc.env:KEY}'", None),
-        ("ppo.loss_kwargs={pass_rate: 0.5, max_tokens: many}", None),
+        ("ppo.loss_kwargs={pass_rate: 0.5, min_pass: 3, max_tokens: many}", None),
         ("model.tokenizer.pad_token=x", None),
     ],
 )
