@@ -174,6 +174,14 @@ def test_a_response_that_cannot_fit_is_rejected_unless_the_source_sets_a_length(
         check_model_inputs(config, lambda: texts)
 
 
+def test_a_source_of_weight_0_must_read_whole_responses_if_it_chooses_the_policy(tmp_path):
+    write_model(tmp_path, positions=100)
+    config = build(RewardConfig, {"sources": [{"type": "math"}, {"path": str(tmp_path), "weight": 0, "name": "gold"}]})
+    check_response_limit(config, 30, 80)
+    with pytest.raises(ModelError, match="too long for the reward model 'gold'"):
+        check_response_limit(config, 30, 80, selecting="gold")
+
+
 @pytest.mark.parametrize(
     ("options", "is_lowered"),
     [("", True), (", max_length: 100", False), (", weight: 0}, {type: math", False), (", where: {a: b}", False)],

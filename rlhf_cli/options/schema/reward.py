@@ -190,8 +190,8 @@ class RewardSourceConfig(Options):
 
     @property
     def reads_whole_response(self) -> bool:
-        """Whether it is a weighted model whose context length limits what a policy may generate."""
-        return self.is_model and self.weight != 0 and self.max_length is None and self.show_reasoning is not False
+        """Whether it is a model whose context length limits what a policy may generate."""
+        return self.is_model and self.max_length is None and self.show_reasoning is not False
 
     @property
     def is_model(self) -> bool:

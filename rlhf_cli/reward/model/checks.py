@@ -35,9 +35,17 @@ def check_model_inputs(config: RewardConfig, texts: Callable[[], Iterable[Scored
                 raise DataError(f"{problem}; remove the row, or {_truncation_advice(reader)}")
 
 
-def check_response_limit(config: RewardConfig, longest_prompt: int, max_new_tokens: int) -> None:
-    """Raise ModelError if a generated response may be too long for a model that has to read all of it."""
+def check_response_limit(
+    config: RewardConfig, longest_prompt: int, max_new_tokens: int, selecting: str | None = None
+) -> None:
+    """Raise ModelError if a generated response may be too long for a model that has to read all of it.
+
+    Args:
+        selecting: The source that chooses the policy. Any other one of weight 0 may leave long responses unscored.
+    """
     for reader in _readers(config):
+        if not reader.config.weight and reader.name != selecting:
+            continue
         prompt = 0 if reader.config.sees == "response" else longest_prompt
         limit = max(reader.max_length - prompt, readable_response(reader.max_length))
         if reader.config.reads_whole_response and max_new_tokens > limit:

@@ -131,11 +131,11 @@ def _shortest_context(config: Any) -> int:
 
 
 def _reward_context(config: Any) -> int:
-    """A source for only some rows does not shorten the responses to all others; `check_response_limit` rejects it."""
+    """Only a source that trains on all rows shortens the responses. `check_response_limit` checks the others."""
     sources = config.reward.sources if hasattr(config, "reward") else []
     lengths = [sys.maxsize]
     for number, source in enumerate(sources):
-        if source.reads_whole_response and not source.where:
+        if source.reads_whole_response and source.weight and not source.where:
             with suppress(ModelError):  # as in `_context_of`
                 lengths.append(reader_without_weights(source, source.type, number).max_length)
     return min(lengths)
