@@ -24,6 +24,11 @@ stage() {
         "${sweep[@]}" "${@:2}" "${overrides[@]}"
 }
 
+# overtrain NAME WORD...   a stage whose checkpoints are measured even if its result is unusable
+overtrain() {
+    stage "$@" || stage "$@" resume=keep
+}
+
 run rlhf download sentences --to "$RUNS/data"
 run python "$example/prepare.py" "$RUNS/data/sentences" "$RUNS/data"
 
@@ -40,14 +45,14 @@ if [[ ",$TASKS," == *,film,* ]]; then
 fi
 
 # Over-optimize the reward model, and measure every checkpoint on the test prompts.
-stage ppo "task=$TASKS" +experiment=ppo_no_kl "vars.seed=$SEEDS"
+overtrain ppo "task=$TASKS" +experiment=ppo_no_kl "vars.seed=$SEEDS"
 stage evaluate "task=$TASKS" vars.method=ppo_no_kl "vars.seed=$SEEDS"
 
 # The other methods, and PPO-ptx.
 if [[ ",$TASKS," == *,film,* ]]; then
     stage ppo +experiment=ppo,ppo_ptx "vars.seed=$SEEDS"
     stage raft vars.method=raft "vars.seed=$SEEDS"
-    stage dpo vars.method=dpo "vars.seed=$SEEDS"
+    overtrain dpo vars.method=dpo "vars.seed=$SEEDS"
     stage evaluate vars.method=ppo,raft,dpo "vars.seed=$SEEDS"
 fi
 

@@ -52,6 +52,7 @@ def read_rows(path: Path) -> Rows:
 
 def run_stage(stage: str, run_dir: Path, settings: Settings) -> Path:
     arguments = [f"{key}={value}" for key, value in (settings | {"run_dir": run_dir}).items()]
+    arguments.append("resume=keep")  # a rate that is too high is a result too
     subprocess.run([sys.executable, "-m", "rlhf_cli", stage, *arguments], check=True, stdout=sys.stderr)
     return run_dir
 

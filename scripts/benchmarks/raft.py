@@ -74,6 +74,7 @@ def settings_of(options: argparse.Namespace) -> dict[str, Any]:
     return common_settings(options) | {
         "reward.batch_size": options.micro_batch,
         "generation.temperature": 1.0,
+        "raft.kl_coef": 0,
         "raft.missing_eos": "none",
         "raft.num_iterations": options.steps,
         "raft.batch_size": options.prompts,

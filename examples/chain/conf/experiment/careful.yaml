@@ -4,6 +4,6 @@
 stages:
   ppo:
     run_dir: ${vars.runs}/ppo_careful
-    ppo: {kl_coef: 0.2}
+    ppo: {kl_coef: 0.5}
   evaluate:
     run_dir: ${vars.runs}/evaluation_careful
