@@ -1,4 +1,4 @@
-"""A merge warns exactly if the adapter does not change its base's outputs."""
+"""A merge is rejected exactly if another program's adapter does not change its base's outputs."""
 
 import pytest
 import torch

@@ -100,7 +100,7 @@ def test_models_that_are_made_from_an_earlier_one_state_its_format(project):
 
 
 def test_a_copied_adapter_and_its_merge_keep_the_format(project):
-    copy = shutil.copytree(train(project, "prompts", "lora=r16") / "model", project.folder / "copy")
+    copy = shutil.copytree(train(project, "prompts", "lora=r16", "optim.lr=1e-3") / "model", project.folder / "copy")
     for path in (copy, project.convert("merge-lora", "merged", f"merge.adapter={copy}")):
         assert inputs_of(path, [PLAIN]) == [RENDERED.format("why", "so<eos>")]
 
