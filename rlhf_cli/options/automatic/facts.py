@@ -73,7 +73,11 @@ PARENT = Fact("the automatic values of a branch's parent")  # its choices, by th
 # --- from files
 
 CONTEXT = Fact("the shortest context length of the models", (*POLICY, *OTHER_MODELS), stored_as="context_length")
-REWARD_CONTEXT = Fact("the shortest context length of the reward models that read whole responses", ("reward.sources",))
+REWARD_CONTEXT = Fact(
+    "the shortest context length of the reward models that read whole responses",
+    ("reward.sources",),
+    stored_as="reward_context_length",
+)
 IS_MEASURED = Fact("whether the length limit is `measured`", ("generation.max_new_tokens",))
 LACKS_MOMENTS = Fact(
     "whether a single reward model lacks stored statistics",

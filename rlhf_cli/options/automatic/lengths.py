@@ -86,9 +86,12 @@ def share_context(inputs: Inputs) -> ChosenValues:
     context = inputs[CONTEXT]
     response = _most_response_tokens(inputs, context) if inputs.is_unset(RESPONSE) else inputs[RESPONSE]
     reason = "prompt and response share the model's context length"
-    readable = readable_response(inputs[REWARD_CONTEXT])
-    if inputs.is_unset(RESPONSE) and not inputs[LENGTH_SAMPLER] and response > readable:
-        response = readable
+    if (
+        inputs.is_unset(RESPONSE)
+        and not inputs[LENGTH_SAMPLER]
+        and response > readable_response(inputs[REWARD_CONTEXT])
+    ):
+        response = readable_response(inputs[REWARD_CONTEXT])
         reason = f"a reward model has to read the whole response in its {inputs[REWARD_CONTEXT]} tokens"
     prompt = known_length(inputs[PROMPT], min(MAX_PROMPT_LENGTH, context - response))
     if min(prompt, response) < 1:
