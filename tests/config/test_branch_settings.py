@@ -45,7 +45,7 @@ def differences(one, two):
         ("grpo conf=qwen3_8b", "ppo", []),
         ("ppo conf=qwen3_8b", "ppo conf=qwen3_8b", []),
         ("grpo method=dr_grpo conf=own.yaml", "ppo optim.lr=0.5", ["optim.lr"]),
-        ("grpo", "ppo method=dapo", ["ppo.drop_equal_groups"]),
+        ("grpo", "ppo method=dapo", ["ppo.drop_equal_groups", "ppo.importance_cap"]),
         ("grpo generation=hot --config-dir=conf", "grpo generation=sample", ["generation.temperature"]),
     ],
 )

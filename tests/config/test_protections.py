@@ -196,7 +196,7 @@ def test_a_stored_run_keeps_its_choice(tmp_path, words):
     started = compose_stage("grpo", [*INPUTS, MODEL, *words, f"run_dir={tmp_path}"])
     take_directory(tmp_path, "new", started.values, started.origin).close()
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
-    for again in [*INPUTS, MODEL], [f"conf={tmp_path}"]:
+    for again in [*INPUTS, MODEL, *words], [f"conf={tmp_path}"]:
         resumed = compose_stage("grpo", [*again, f"run_dir={tmp_path}"])
         assert (resumed.values, shown(resumed)) == (started.values, shown(started))
         assert accepted_plan(tmp_path, resumed.values, "auto").state == "unfinished"

@@ -441,6 +441,7 @@ def test_a_copied_adapter_finds_its_base_after_retraining_cleaning_and_moves(mac
 def test_it_finds_a_copied_adapter_that_names_its_base_only_by_its_path(machine, monkeypatch):
     """As those of release 0.9.0 do."""
     monkeypatch.setattr(artifacts, "read_base_record", lambda adapter: {})
+    monkeypatch.setattr(artifacts, "_is_newer", lambda base, adapter: False)  # as after a copy that renews the times
     machine.copy_an_adapter_and_retrain_its_base(drawing(FULL_RUNS[0]), ADAPTERS[0], FULL_RUNS[0])
     with pytest.raises(AssertionError, match="has got another base"):
         machine.copies_keep_their_outputs()

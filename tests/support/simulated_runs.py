@@ -39,6 +39,7 @@ from rlhf_cli.training.plan import choice, fit
 from rlhf_cli.training.plan.overrides import with_overrides
 from rlhf_cli.training.plan.rl.workload import RlWorkload
 from rlhf_cli.training.rl import scoring
+from rlhf_cli.training.rl.engine_check import EngineCheck
 from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.run.session import open_run
 from rlhf_cli.training.supervised import loop as trainer
@@ -314,6 +315,7 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
         for_all_ranks(SampleGenerator, "generate"),
         for_all_ranks(ResponseReader, "measure"),
         mock.patch.object(language_model.TextObjective, "probe", return_value=[]),  # other ranks' rows are missing
+        mock.patch.object(EngineCheck, "result", return_value=None),  # invented probabilities would end the run
         peaks.around(ppo_rollout, "scored_batch", "generate", "score"),  # the reward function needs no GPU
         peaks.around(Updater, "update", "train", "score", last_call=2),
         peaks.around(dpo, "reference_logprobs", "reference", "load"),
