@@ -53,6 +53,7 @@ from rlhf_cli.training.rl.samples import (
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.scoring import CollectingFailed
 from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.session import Run
 
 StateT = TypeVar("StateT", bound=RlState)
 GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]

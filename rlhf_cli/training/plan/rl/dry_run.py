@@ -46,6 +46,7 @@ from rlhf_cli.training.plan.tensor_parallel import count_node_ranks
 from rlhf_cli.training.run.advice import few_steps, length_in_iterations
 from rlhf_cli.training.run.automatic import apply_phase
 from rlhf_cli.training.run.commands import command_name
+from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.images import describe_images, for_data, load_text
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle
 from rlhf_cli.training.run.data.overlap import without_held_out, without_held_out_prompts
@@ -92,7 +93,7 @@ def show_plan(
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
     longest = longest_context(config, prompts)
     check_reward_models(config, prompts, longest)
-    teacher = open_teacher_prompts(config, bundle, prompts, {})
+    teacher = open_teacher_prompts(config, bundle, prompts, conventions_of(None))
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
     planned = RlWorkload(config, bundle, longest, world_size, for_gpu)

@@ -13,6 +13,7 @@ from rlhf_cli.data.render.templates import Template, TemplateChoice, as_trained
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.models.heads.score_token import starting_score_token
 from rlhf_cli.models.tokenizer import add_pad, ensure_pad
+from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.options.schema import ReadModelConfig, RlConfig
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Conventions
@@ -20,7 +21,10 @@ from rlhf_cli.training.run.session import Run
 
 
 def conventions_of(run: Run[Any] | None) -> Conventions:
-    return {} if run is None else from_main(lambda: read_manifest(run.run_dir).get("conventions") or {})
+    if run is not None:
+        return from_main(lambda: read_manifest(run.run_dir).get("conventions") or {})
+    resumed = planned_command.get(PlannedCommand()).resumed
+    return {} if resumed is None else read_manifest(resumed).get("conventions") or {}
 
 
 def pad_as_started(tokenizer: Any, run: Run[Any] | None, apart: bool) -> bool:
