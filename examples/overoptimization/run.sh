@@ -41,7 +41,7 @@ done
 if [[ ",$TASKS," == *,film,* ]]; then
     stage generate +experiment=pairs,best_of_n
     stage score +experiment=pairs,best_of_n
-    run bash "$example/judge.sh" "$RUNS/film/pairs" "$RUNS/film/judge" resume=redo
+    run bash "$example/judge.sh" "$RUNS/film/pairs" "$RUNS/film/judge" resume=redo score.comparisons=false
 fi
 
 # Over-optimize the reward model, and measure every checkpoint on the test prompts.
