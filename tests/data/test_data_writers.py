@@ -17,7 +17,6 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
 from tests.support.conversations import ASKED, CHAT, save, say
 from tests.support.data_layouts import EPISODE, NO_COMPARISONS, PAIR, RANKING, SERVICES, STAGES, TRAINERS, tokens
-from tests.support.notices import record_notices
 
 AWKWARD = "It's \"oak\" ... é 樹 \\n\n}\n {'role': array([1 2])\u200b"
 GOOD = [say("assistant", AWKWARD)]
@@ -108,10 +107,9 @@ def test_a_cell_that_was_cut_for_excel_is_reported_with_its_row(tmp_path):
     pandas.DataFrame({"prompt": ["a", [{"content": long, "role": "user"}]]}).to_excel(tmp_path / "a.xlsx")
     with pytest.raises(DataError, match=r"a\.xlsx:3: field 'prompt'.*32,767"):
         read(tmp_path / "a.xlsx")
-    lines = record_notices()
     pandas.DataFrame({"prompt": ["a", long]}).to_excel(tmp_path / "b.xlsx")
-    assert len(read(tmp_path / "b.xlsx")) == 2
-    assert ["b.xlsx:3" in line and "32,767" in line for line in lines] == [True]
+    with pytest.raises(DataError, match=r"b\.xlsx:3: field 'prompt'.*32,767"):
+        read(tmp_path / "b.xlsx")
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])

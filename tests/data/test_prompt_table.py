@@ -28,7 +28,7 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import EnvironmentConfig, PromptDataConfig
 from rlhf_cli.training.run.data import shared_prompts
 from rlhf_cli.training.run.data.images import has_images
-from rlhf_cli.training.run.data.leakage import record_prompts
+from rlhf_cli.training.run.data.leakage import TRAINED_ROWS, record_prompts
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.notices import record_notices
 
@@ -122,7 +122,7 @@ def test_a_warm_start_builds_no_row_and_reports_the_same(tmp_path, monkeypatch):
     assert (len(second.train), second.longest(1), has_images(second), second[2:]) == (6, 3, False, first[2:])
     assert [line for line in warm if str(first.entry) not in line] == cold
     record_prompts(tmp_path, second.train, second.eval)
-    assert "2 of 2 evaluation rows" in warm[-1]
+    assert len(set(np.load(tmp_path / TRAINED_ROWS))) == 1
 
 
 def test_a_document_is_stored_and_decoded_once_for_all_its_prompts(tmp_path):

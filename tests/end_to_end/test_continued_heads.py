@@ -89,7 +89,7 @@ def test_a_model_of_plain_text_keeps_its_scores_outside_its_run(form, project):
     base = write_model(project.folder / "base", PADS_WITH_EOS)
     (base / "chat_template.jinja").unlink()
     write_rows(project.folder / "pairs.jsonl", [{"chosen": f"good {x}", "rejected": f"bad {x}"} for x in "abcd"])
-    rm = project.run("rm", f"model.path={base}", *["lora=r16"] * (form != "full"))
+    rm = project.run("rm", f"model.path={base}", "optim.lr=1e-3", *["lora=r16"] * (form != "full"))
     copy = shutil.copytree(rm / "model", project.folder / "copy")
     if form == "adapter":
         assert json.loads((copy / "head_config.json").read_text())["score_token"] == "rlhf"

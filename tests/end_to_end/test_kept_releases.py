@@ -92,7 +92,8 @@ def without_record(runs):
     """Last week's run and a copy of its adapter, as release 0.9.0 wrote them. Only the run finds its base."""
     run_dir = shutil.copytree(runs.folder / ".replaced/ppo.1", runs.folder / ".replaced/ppo.2")
     (run_dir / "model" / BASE_RECORD).unlink()
-    return run_dir, shutil.copytree(run_dir / "model", runs.folder / "old_copy")
+    # The copy gets a new time, since one that is older than its base is rejected.
+    return run_dir, shutil.copytree(run_dir / "model", runs.folder / "old_copy", copy_function=shutil.copy)
 
 
 def evaluation(runs, *policies):

@@ -49,7 +49,7 @@ def command_for(rule):
     """The command, and the options beside a reward model and a function, with which a rule's line is shown."""
     stage = stages_of(rule)[0]
     special = {
-        "normalization": ("grpo",),
+        "normalization": ("ppo", "ppo.kl_coef=0.1"),
         "grpo_penalty": ("grpo", "reward.sources.0.weight=0", "data.num_held_out=4"),
         "raft_penalty": ("raft", "reward.sources.0.weight=0", "data.num_held_out=4"),
         "context_shares": ("grpo",),

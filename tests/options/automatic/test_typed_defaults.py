@@ -11,6 +11,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.switches import LAST_LAYERS
 from rlhf_cli.options.automatic import facts
 from rlhf_cli.options.automatic.models import CriticStart
+from rlhf_cli.options.automatic.optimization import LABEL_WEIGHTS
 from rlhf_cli.options.automatic.penalty import ESTIMATOR, KL_IN
 from rlhf_cli.options.automatic.rewards import CONTROLLER, KL_COEF, NORMALIZED
 from rlhf_cli.options.automatic.table import rules_of
@@ -21,6 +22,8 @@ MODEL = "reward.sources=[{path:org/rm}]"
 FACTS = {facts.WIDTH: 2048, facts.CRITIC: CriticStart(1024, ""), facts.NUM_ROWS: 500}
 # A typed ppo.kl_coef is fixed and on the reward's raw scale, unlike `auto`. These options act together with it.
 KL_PENALTY = {*NORMALIZED, KL_COEF, KL_IN, ESTIMATOR, CONTROLLER, "raft.kl_coef", "raft.kl_controller"}
+# If one of KTO's weights is typed, the other is 1, as in TRL.
+TOGETHER = (KL_PENALTY, {*LABEL_WEIGHTS})
 # Commands that take other branches of the rules than a bare one.
 VARIANTS = [
     f"ppo {MODEL}",
@@ -53,7 +56,7 @@ def changes_by_typing(command, groups_of):
     keys.discard(LAST_LAYERS)  # which is rejected without its mode
     changes = {}
     for group in groups_of(sorted(keys)):
-        compared = used.keys() - KL_PENALTY if KL_PENALTY.intersection(group) else used.keys()
+        compared = set(used).difference(*(keys for keys in TOGETHER if keys.intersection(group)))
         for typed in {tuple(f"{key}={as_yaml(values[key])}" for key in group) for values in (composed, used)}:
             _, now = values_of(stage, [*arguments, *typed])
             changes |= {key: (used[key], now[key]) for key in compared if now[key] != used[key]}
