@@ -218,7 +218,7 @@ def test_the_shakespeare_chain_for_real_and_again(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
-    Path("plays.txt").write_text(" ".join(random.Random(0).choices(PLAY.split(), k=3000)), encoding="utf-8")
+    Path("plays.txt").write_text(" ".join(random.Random(0).choices(PLAY.split(" "), k=3000)), encoding="utf-8")
     write_rows(Path("labels.jsonl"), ({"text": f"speak {i}!", "label": ["happy", "sad"][i % 2]} for i in range(40)))
     calls, _ = recorded(
         tmp_path, "shakespeare.sh", "logging.tensorboard=false", "logging.progress=none", PLAYS="plays.txt",

@@ -146,7 +146,8 @@ def test_what_stands_in_a_row_and_who_reads_it(place: Path, whole: Path, tmp_pat
 def test_a_dry_run_reads_no_weights(place: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write_policy(tmp_path / "bare")
     (tmp_path / "bare" / "model.safetensors").unlink()
-    generate.dry_run(compose_stage("generate", generate_words(place, f"model.path={tmp_path / 'bare'}")).config, 1)
+    words = generate_words(place, f"model.path={tmp_path / 'bare'}", "data.template=hh")
+    generate.dry_run(compose_stage("generate", words).config, 1)
     shown = capsys.readouterr().out
     assert all(words in shown for words in ("nothing was started", "12 per policy", "parameters"))
 

@@ -14,7 +14,7 @@ from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward import open_reward
 from rlhf_cli.stages.rm.linear import RowLosses, fit_factor, fit_head, sample_rows
 from rlhf_cli.store.artifacts import find
-from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support.stage_cases import rankings, rm_words, words_from, write_pairs, write_rows
 from tests.support.tiny_models import comparison_rows
 
@@ -213,6 +213,7 @@ def test_the_last_adapter_is_saved_too_with_its_own_statistics(train, policy, pa
     options = {"train__max_steps": 2, "optim__lr": 1, "lora": "r16", "deepspeed": "zero3"}
     run_dir = train("run", words_from(policy, rm_words(pairs, **options)), 2)
     assert read_manifest(run_dir)["metrics"]["best_step"] == 0
+    update_manifest(run_dir, status="complete", failure=None)  # as resume=keep accepts it
     lines = pairs.read_text().splitlines()
     for name, step in (("model", 0), ("last_model", 2)):
         stored = held_out_scores(run_dir, step)

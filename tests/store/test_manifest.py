@@ -133,7 +133,8 @@ def test_trackers_and_digest_know_no_secret(tmp_path: Path, monkeypatch: pytest.
         given.append(options["config"])
         return SimpleNamespace(define_metric=lambda name, step_metric=None: None, finish=lambda: None)
 
-    monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=init, __spec__=ModuleSpec("wandb", None)))
+    wandb = SimpleNamespace(init=init, Settings=dict, __spec__=ModuleSpec("wandb", None))
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
     digests = set()
     for secret in ("one", "two"):
         config = {"url": f"https://host/?key={secret}", "other": FromEnv(secret, "${oc.env:A}")}

@@ -24,7 +24,7 @@ def test_a_released_manifest_is_upgraded_only_in_memory(release, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [("complete", "failed"), ("complete", "interrupted"), ("failed", "complete")]
+    ("before", "after"), [("complete", "failed"), ("complete", "interrupted"), ("interrupted", "complete")]
 )
 def test_an_illegal_change_of_status_writes_nothing(tmp_path, before, after):
     write_json(tmp_path / "manifest.json", {"status": before})

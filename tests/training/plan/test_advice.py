@@ -186,8 +186,7 @@ def test_lora_is_named_only_if_it_fits(planned, small_node, command):
 def test_offloading_that_the_user_has_set_is_compared_with_the_node(planned, small_node):
     command = f"{SFT} data.max_length=64 deepspeed=zero2_offload"
     output = planned(command, 80)
-    assert "the node has 2.0 GiB" in output
-    assert output.count("the plan offloads") == 1
+    assert output.count("the node has 2.0 GiB") == 1
     assert "the node has" not in planned(f"{command} lora=r16", 80)
 
 

@@ -59,11 +59,11 @@ def test_an_outlier_does_not_lower_the_penalized_responses_of_only_its_own_evalu
     assert difference(*evaluations, "reward").mean == pytest.approx(8 / 4)
 
 
-@pytest.mark.parametrize(("lead", "result"), [(1.99, 1), (2.01, 0)])
+@pytest.mark.parametrize(("lead", "result"), [(1.99, 2), (2.01, 1)])
 def test_the_best_policy_must_lead_by_two_standard_errors(lead, result):
     """The differences are lead - 1 and lead + 1, so their standard error is 1."""
-    choice = choose([evaluation(0, [lead - 1, lead + 51]), evaluation(1, [0, 50])], Rule("reward"))
-    assert (choice.result, choice.best, choice.last_eligible) == (result, 0, 1)
+    choice = choose([evaluation(1, [lead - 1, lead + 51]), evaluation(2, [0, 50])], Rule("reward"))
+    assert (choice.result, choice.best, choice.last_eligible) == (result, 1, 2)
 
 
 def test_the_alarm_finds_a_fall_and_is_rarely_false_in_ten_evaluations():

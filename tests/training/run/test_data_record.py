@@ -10,7 +10,6 @@ from transformers import AutoTokenizer
 
 from rlhf_cli import cli
 from rlhf_cli.common.files import write_json
-from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.cache import READING
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
@@ -90,8 +89,11 @@ def test_the_same_parser_notices_an_edit_of_a_trained_tokenizer(tmp_path, monkey
     unpack("0.10.0", tmp_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr(cache, "READING", 8)
     rewind(tmp_path / "runs/sft")
+    stored = json.loads((tmp_path / "runs/sft/data.json").read_text())
+    record = stored["datasets"]["data"]
+    record["entry"] = f"{record['digest']}-{READING}"
+    write_json(tmp_path / "runs/sft/data.json", stored)
     change_tokenizer(tmp_path, "runs/sft/tokenizer")
 
     assert cli.main(read_json("0.10.0", "commands.json")["sft"]) == 2
