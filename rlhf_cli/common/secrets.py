@@ -18,8 +18,8 @@ ASSIGNMENT = re.compile(
 )
 NOT_SECRET = re.compile(r"""['"]?\$\{[^}]*}['"]?|true|false|null""", re.IGNORECASE)
 NUMBER = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?", re.IGNORECASE)
-# The names under which a number is a secret too, unlike pad_token_id, min_pass or a sort key.
-NUMERIC_SECRET = re.compile(r"(passw(or)?d|secret|api.?key)\W*$", re.IGNORECASE)
+PIN_NAME = re.compile(r"(pass(word|wd)?|secret|api.?key)\W*$", re.IGNORECASE)
+PIN = re.compile(r"\d{4,}")
 
 
 def is_secret(key: str) -> bool:
@@ -28,12 +28,17 @@ def is_secret(key: str) -> bool:
     return bool(argument and SECRET_NAME.search(argument[1]))
 
 
+def is_pin(name: str, number: str) -> bool:
+    """Return whether a number is a secret too, unlike pad_token_id=151643 or min_pass=3."""
+    return bool(PIN_NAME.search(name) and PIN.fullmatch(number))
+
+
 def masked_word(word: str) -> str:
     """Return a word of a command line without the secrets of its URLs and keyword arguments."""
 
     def hide(found: re.Match[str]) -> str:
         value = found[2].strip()
-        is_plain_number = NUMBER.fullmatch(value) and not NUMERIC_SECRET.search(found.string[: found.end(1)])
+        is_plain_number = NUMBER.fullmatch(value) and not is_pin(found.string[: found.end(1)], value)
         return found[0] if is_plain_number or NOT_SECRET.fullmatch(value) else found[1] + HIDDEN
 
     start = next(ARGUMENTS_START.finditer(word)).end()

@@ -24,6 +24,7 @@ SOURCE = "reward.sources=[{type: function, path: r.py, function: f, kwargs: {api
         ("reward.sources.0.kwargs.api_key=a-b c", "reward.sources.0.kwargs.api_key=***"),
         (SOURCE % "12345678", SOURCE % "***"),
         ("ppo.loss_kwargs={pad_token_id: 151643}", None),
+        ("reward.sources.0.kwargs.db_pass=483920", "reward.sources.0.kwargs.db_pass=***"),
         ("+vars.token=abc", "+vars.token=***"),
         ("generation.vllm.arguments={hf_token: abc, a: b}", "generation.vllm.arguments={hf_token: ***, a: b}"),
         (SOURCE % "'a,}b'", SOURCE % "***"),

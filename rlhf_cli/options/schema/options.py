@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import read_yaml
-from rlhf_cli.common.secrets import HIDDEN, NUMERIC_SECRET, is_secret
+from rlhf_cli.common.secrets import HIDDEN, is_pin, is_secret
 from rlhf_cli.errors import ConfigError, Problem, masked
 from rlhf_cli.options.schema.removed import removal_of
 
@@ -543,8 +543,8 @@ def public(values: Any, key: str = "") -> Any:
         return [public(value, key) for value in values]
     text = with_masked_urls(values)
     is_typed = isinstance(text, str) and text and not REFERENCE.search(text)
-    is_pin = type(text) is int and NUMERIC_SECRET.search(key)
-    return HIDDEN if (is_typed or is_pin) and is_secret(key) else text
+    is_numeric_secret = isinstance(text, int) and is_pin(key, str(text))
+    return HIDDEN if (is_typed or is_numeric_secret) and is_secret(key) else text
 
 
 def with_masked_urls(values: Any) -> Any:
