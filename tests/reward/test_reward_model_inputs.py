@@ -9,6 +9,7 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaConfig
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import DataError, ModelError, RlhfError
 from rlhf_cli.options.schema import RewardConfig, build
@@ -17,6 +18,7 @@ from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limi
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.training.plan.reward_models import describe_memory
+from rlhf_cli.training.plan.rl.reward_rows import check_reward_models
 from rlhf_cli.training.plan.rl.sources import find_critic
 from rlhf_cli.training.run.automatic import start_dry_run
 from tests.support.ppo_models import ppo_config
@@ -182,11 +184,27 @@ def test_a_source_of_weight_0_must_read_whole_responses_if_it_chooses_the_policy
         check_response_limit(config, 30, 80, selecting="gold")
 
 
+def test_a_started_run_keeps_a_limit_that_a_new_one_may_not_have(tmp_path):
+    write_model(tmp_path, positions=100)
+    words = ("model.path=org/model", "data.path=org/data", f"reward.sources=[{{path: {tmp_path}}}]")
+    config = compose("grpo", (*words, "generation.max_new_tokens=100")).config
+    prompts = PreparedPrompts([], None, [], "")
+    check_reward_models(config, prompts, 30, is_resumed=True)
+    with pytest.raises(ModelError, match="100 is too long"):
+        check_reward_models(config, prompts, 30, is_resumed=False)
+
+
 @pytest.mark.parametrize(
-    ("options", "is_lowered"),
-    [("", True), (", max_length: 100", False), (", weight: 0}, {type: math", False), (", where: {a: b}", False)],
+    ("options", "more", "is_lowered"),
+    [
+        ("", (), True),
+        (", max_length: 100", (), False),
+        (", weight: 0}, {type: math", (), False),
+        (", weight: 0, name: gold}, {type: math", ("eval.select_by=gold", "data.num_held_out=8"), True),
+        (", where: {a: b}", (), False),
+    ],
 )
-def test_the_automatic_response_limit_fits_the_reward_model(tmp_path, options, is_lowered):
+def test_the_automatic_response_limit_fits_the_reward_model(tmp_path, options, more, is_lowered):
     write_model(tmp_path / "rm", positions=100)
     write_model(tmp_path / "context")
     LlamaConfig(max_position_embeddings=4096, architectures=["LlamaForCausalLM"]).save_pretrained(tmp_path / "context")
@@ -195,6 +213,7 @@ def test_the_automatic_response_limit_fits_the_reward_model(tmp_path, options, i
         f"model.path={tmp_path}/context",
         f"data.path={data}",
         f"reward.sources=[{{path: {tmp_path}/rm{options}}}]",
+        *more,
     )
     config, _ = start_dry_run(compose("grpo", words).config)
     assert config.generation.max_new_tokens == (75 if is_lowered else 2048)

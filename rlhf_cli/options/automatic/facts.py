@@ -75,7 +75,7 @@ PARENT = Fact("the automatic values of a branch's parent")  # its choices, by th
 CONTEXT = Fact("the shortest context length of the models", (*POLICY, *OTHER_MODELS), stored_as="context_length")
 REWARD_CONTEXT = Fact(
     "the shortest context length of the reward models that read whole responses",
-    ("reward.sources",),
+    ("reward.sources", "eval.select_by"),
     stored_as="reward_context_length",
 )
 IS_MEASURED = Fact("whether the length limit is `measured`", ("generation.max_new_tokens",))

@@ -90,8 +90,9 @@ def load_models(
     """Load all models, with the checkpoint's weights if the run resumes. Checks that need no model come first."""
     for name, verdict in stored_verdicts(config.reward):
         run.detail(f"reward {name}: {verdict}")
-    from_main(lambda: check_reward_rows(config, prompts, is_resumed=checkpointer.resumed_from is not None))
-    from_main(lambda: check_reward_models(config, prompts, longest_context(config, prompts)))
+    is_resumed = checkpointer.resumed_from is not None
+    from_main(lambda: check_reward_rows(config, prompts, is_resumed))
+    from_main(lambda: check_reward_models(config, prompts, longest_context(config, prompts), is_resumed))
     teacher_prompts = open_teacher_prompts(config, bundle, prompts, conventions_of(run))
     run.announce("loading the models")
     check_functions(config.reward)

@@ -23,6 +23,7 @@ from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schema.edits import option_in, with_values
 from rlhf_cli.options.schema.options import check
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import inspect_model
 from rlhf_cli.reward.model.reader import reader_without_weights
 from rlhf_cli.runs.stored_run import StoredRun
@@ -131,11 +132,12 @@ def _shortest_context(config: Any) -> int:
 
 
 def _reward_context(config: Any) -> int:
-    """Only a source that trains on all rows shortens the responses. `check_response_limit` checks the others."""
+    """A source for only some rows does not shorten the responses to all others; `check_response_limit` rejects it."""
     sources = config.reward.sources if hasattr(config, "reward") else []
+    selecting = config.eval.select_by if isinstance(config, schema.RlConfig) else None
     lengths = [sys.maxsize]
-    for number, source in enumerate(sources):
-        if source.reads_whole_response and source.weight and not source.where:
+    for number, (name, source) in enumerate(zip(source_names(sources), sources, strict=True)):
+        if source.reads_whole_response and (source.weight or name == selecting) and not source.where:
             with suppress(ModelError):  # as in `_context_of`
                 lengths.append(reader_without_weights(source, source.type, number).max_length)
     return min(lengths)

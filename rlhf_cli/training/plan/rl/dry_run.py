@@ -18,6 +18,7 @@ from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.layout.packing import check_packing
 from rlhf_cli.models.layout.sequence_shard import check_split
+from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import DataConfig, RlConfig
@@ -92,7 +93,8 @@ def show_plan(
     config = apply_phase(resolver, Phase.DATA, config, facts)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
     longest = longest_context(config, prompts)
-    check_reward_models(config, prompts, longest)
+    is_resumed = planned_command.get(PlannedCommand()).resumed is not None
+    check_reward_models(config, prompts, longest, is_resumed)
     teacher = open_teacher_prompts(config, bundle, prompts, conventions_of(None))
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
@@ -110,7 +112,7 @@ def show_plan(
         engine = [("generation.engine=auto", NO_ROOM_FOR_VLLM)]
     config = with_overrides(config, choice.overrides)
     found = planned.estimate(config, fit.gpu_bytes())
-    coverage = check_reward_rows(config, prompts)
+    coverage = check_reward_rows(config, prompts, is_resumed)
     # For text, a reward model's config is enough, and the memory plan has read that.
     rewards = open_rewards(config.reward, device=None, skips_models=not bundle.has_images)
     rewards.expect_data(prompts.info, bundle.has_images)

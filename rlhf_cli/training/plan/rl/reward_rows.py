@@ -34,10 +34,11 @@ def check_reward_rows(config: RlConfig, prompts: PreparedPrompts, is_resumed: bo
     return coverage
 
 
-def check_reward_models(config: RlConfig, prompts: PreparedPrompts, longest_prompt: int) -> None:
+def check_reward_models(config: RlConfig, prompts: PreparedPrompts, longest_prompt: int, is_resumed: bool) -> None:
     """Raise DataError or ModelError unless the reward models can read the prompts and their responses."""
     train = () if config.models.has_teacher else prompts.train
-    check_response_limit(config.reward, longest_prompt, config.generation.max_new_tokens, config.eval.select_by)
+    if not is_resumed:  # a started run cannot change its limits
+        check_response_limit(config.reward, longest_prompt, config.generation.max_new_tokens, config.eval.select_by)
     check_model_inputs(config.reward, lambda: map(prompt_text, chain(train, prompts.eval or ())))
 
 
