@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 from importlib.util import find_spec
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -37,6 +38,6 @@ def warn_of_missing_kernels(model: nn.Module) -> None:
         command = ["pip", "install", "--no-build-isolation", *(REQUIREMENTS[package] for package in missing)]
         causes.append(f"to add them, run: {shlex.join(command)}")
     if causes:
-        name = str(model.config.model_type)
+        name = cast(Any, model).config.model_type
         problem = f"{name} lacks GPU kernels and uses a slow PyTorch fallback"
         notify("installation", "; ".join([problem, *causes]), subject=name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
@@ -52,7 +52,7 @@ def without_held_out(data: DatasetT, tax: TaxConfig, tokenizer: Any, run: Run[An
     """
     if keeps_overlap(run):
         return data
-    train = data.train
+    train: Any = data.train
     if data.eval is not None:
         is_held_out = np.isin(_row_keys(train), _row_keys(data.eval))
         shares_text = _has_any(train, row_digests(data.eval)[0])
@@ -60,7 +60,7 @@ def without_held_out(data: DatasetT, tax: TaxConfig, tokenizer: Any, run: Run[An
     if tax.tax_path is not None:
         digests = _tax_digests(tax, tokenizer) if run is None else from_main(lambda: _tax_digests(tax, tokenizer))
         train = _without(train, _has_any(train, digests), TAX, run)
-    return data._replace(train=train)
+    return cast(DatasetT, data._replace(train=train))
 
 
 def without_held_out_prompts(prompts: PreparedPrompts, run: Run[Any] | None) -> PreparedPrompts:
