@@ -8,7 +8,7 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward.judge.position import MOSTLY_TIES
-from rlhf_cli.stages.score.results import write_comparisons
+from rlhf_cli.stages.score.comparisons import write_comparisons
 from rlhf_cli.stages.score.rows import diverging_rows
 from tests.support.http_server import Server, tagged, verdict
 from tests.support.stage_cases import run_stage, write_rows

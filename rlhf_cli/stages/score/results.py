@@ -1,77 +1,28 @@
-"""The metrics and the preference data that follow from scores.jsonl."""
+"""The metrics that follow from scores.jsonl."""
 
 from __future__ import annotations
 
 import json
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Container, Hashable, Iterable, Iterator, Sequence
-from itertools import groupby
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stats.means import accuracy_of
 from rlhf_cli.data.prepare.held_out import has_few_prompts
-from rlhf_cli.data.rows import template_columns
 from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
 from rlhf_cli.options.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
-from rlhf_cli.store.layout import COMPARISONS
 
 
 def read_lines(run_dir: Path) -> Iterator[dict[str, Any]]:
     with (run_dir / OUTPUT).open(encoding="utf-8") as lines:
         yield from map(json.loads, lines)
-
-
-def write_comparisons(
-    run_dir: Path, needs: Sequence[tuple[str, ...]] = (), is_relative: bool = False, skipped: Container[int] = ()
-) -> int:
-    """Rank the different responses of each problem, pair or ranking, unless all score the same. Returns the count.
-
-    Args:
-        is_relative: The scores include win rates within consecutive rows, which say nothing about other rows.
-        skipped: The indices of lines to omit.
-    """
-    prompts: dict[Hashable, dict[str, Any]] = {}
-    by_group: defaultdict[Hashable, dict[str, float]] = defaultdict(dict)
-    lines = (line for index, line in enumerate(read_lines(run_dir)) if index not in skipped)
-    for group, line in _with_groups(lines, ProblemKeys(needs), is_relative):
-        responses, scores, _ = scored_responses(line)
-        for response, score in zip(responses, scores, strict=True):
-            if response is not None and score is not None:
-                prompts.setdefault(
-                    group, {"prompt": line["prompt"]} | template_columns(line) if "prompt" in line else {}
-                )
-                by_group[group][json.dumps(response)] = score
-    rankings = [_ranking(prompts[group], scores) for group, scores in by_group.items() if len(set(scores.values())) > 1]
-    write_rows(run_dir / COMPARISONS, rankings)
-    return len(rankings)
-
-
-def _with_groups(
-    lines: Iterable[dict[str, Any]], problem_of: ProblemKeys, is_relative: bool
-) -> Iterator[tuple[Hashable, dict[str, Any]]]:
-    """Each line with a key that it shares with the lines whose scores it can be compared with."""
-    for problem, consecutive in groupby(enumerate(lines), lambda row: "prompt" in row[1] and problem_of(row[1])):
-        rows = list(consecutive)
-        # A judge grades a response without a rival, and grades are comparable throughout the file.
-        group = (problem, rows[0][0] if is_relative and len(rows) > 1 else None)
-        for number, line in rows:
-            yield group if "score" in line else number, line
-
-
-def _ranking(prompt: dict[str, Any], scores: dict[str, float]) -> dict[str, Any]:
-    """A row of comparisons.jsonl, from the scores of responses in JSON. Two texts without a prompt stay a pair."""
-    if prompt:
-        return {**prompt, "responses": list(map(json.loads, scores)), "scores": list(scores.values())}
-    rejected, chosen = map(json.loads, sorted(scores, key=scores.__getitem__))
-    return {"chosen": chosen, "rejected": rejected}
 
 
 def summarise(

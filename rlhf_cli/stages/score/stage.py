@@ -29,6 +29,7 @@ from rlhf_cli.reward.function.source import check_functions
 from rlhf_cli.reward.model.checks import check_model_inputs
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.stages.score.comparisons import write_comparisons
 from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
 from rlhf_cli.stages.score.parts import (
     PART_BATCHES,
@@ -46,7 +47,7 @@ from rlhf_cli.stages.score.probing import (
     score_probes,
     summarize_probes,
 )
-from rlhf_cli.stages.score.results import read_lines, summarise, write_comparisons
+from rlhf_cli.stages.score.results import read_lines, summarise
 from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, survey_rows, total, training_texts
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
 from rlhf_cli.store.layout import COMPARISONS
