@@ -28,6 +28,8 @@ BATCH_HELP = (
     "sequences per request to an http source, or per forward pass of a reward model; above 1, a pass may hold more"
     " short sequences in the same memory"
 )
+PASSES_ABOVE = 0.5
+PASSES_ABOVE_HELP = "a response passes a verifier other than math and code if its unweighted value is above this"
 ANY_CONTEXT = 2**30  # a source's max_length that truncates at its model's context length
 
 
@@ -47,6 +49,12 @@ class RewardSourceConfig(Options):
     )
     where: dict[str, Any] = opt(
         {}, "score only the rows that have one of these values in each named column, e.g. {dataset: [gsm8k, MATH]}"
+    )
+    verifier: bool | None = opt(
+        None,
+        "it decides whether a response is correct; null = math and code do, or else a row's only weighted source if"
+        " that is pass/fail",
+        before=None,
     )
     label: str | int | None = opt(None, "classifier: the label to reward, by name or index")
     measure: Literal["log_prob", "probability", "margin", "logit"] = opt(
@@ -196,6 +204,11 @@ class RewardSourceConfig(Options):
     @property
     def is_model(self) -> bool:
         return self.kind.is_model
+
+    @property
+    def is_verifier(self) -> bool:
+        """Whether it decides if a response is correct, whatever the other sources are."""
+        return self.kind.has_full_marks if self.verifier is None else self.verifier
 
     def check(self) -> Iterator[Problem]:
         yield from template_problems(self.template)

@@ -52,6 +52,11 @@ class SourceType(NamedTuple):
         """Whether this package's own code grades a response."""
         return self.is_local and self.is_bounded
 
+    @property
+    def has_full_marks(self) -> bool:
+        """Whether a score of 1, and no other, means that the task is solved."""
+        return self.is_verifier and self.is_bounded
+
     def reads(self, option: str) -> bool:
         """Whether it lists the option."""
         return option in self.options.split()

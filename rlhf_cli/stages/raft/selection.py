@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -18,6 +19,7 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.kl import proportional_factor
 from rlhf_cli.options.schema import RaftConfig, RewardSourceConfig
 from rlhf_cli.options.schema.reward import ScorePlan
+from rlhf_cli.reward.correct import verdicts_of
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import (
     NO_MOMENTS,
@@ -25,7 +27,6 @@ from rlhf_cli.reward.shaping import (
     RunningMoments,
     Scores,
     Tier,
-    count_matching,
     discarding_rules,
     shape,
 )
@@ -119,22 +120,18 @@ def _ranks(scores: Scores, keep_mask: Tensor) -> Tensor:
 def is_below_minimum(plan: ScorePlan, scores: Scores, min_reward: float | str | None) -> Tensor:
     """Find the responses, (N,) bool, that raft.min_reward excludes.
 
-    `auto` excludes the failures of a pass/fail source, unless a rule has given them a bonus. Besides math and code,
-    that is a row's only weighted source if its values are all 0 or 1, or all -1 or 1.
+    `auto` excludes the incorrect ones, unless they have partial credit or a rule's bonus. A source without a positive
+    weight is not asked, since what is only logged must not change training.
     """
     if not isinstance(min_reward, str):
         return scores.task_score < (-math.inf if min_reward is None else min_reward)
-    has_failed = torch.zeros_like(scores.has_bonus)
-    sources = dict(zip(scores.by_source, plan.sources, strict=True))
-    weighted = [name for name, source in sources.items() if source.weight]
-    is_alone = count_matching(weighted, scores.excluded, len(has_failed)) == 1
-    for source, values in zip(plan.sources, scores.by_source.values(), strict=True):
-        seen = set(values[~values.isnan()].tolist())
-        is_verifier = source.kind.is_verifier and source.kind.is_bounded and not source.partial_credit
-        is_binary = seen <= {0, 1} or seen <= {-1, 1}
-        if source.weight > 0:
-            has_failed |= (values < 1) & ((is_alone & is_binary) | is_verifier)
-    return has_failed & ~scores.has_bonus
+    sources = [source if source.weight > 0 else replace(source, verifier=False) for source in plan.sources]
+    (verdicts,) = verdicts_of(sources, [scores]) or [[None] * len(scores.total)]
+    is_spared = scores.has_bonus
+    for source, values in zip(sources, scores.by_source.values(), strict=True):
+        if source.is_verifier and source.partial_credit:
+            is_spared |= (values > 0) & (values < 1)
+    return torch.tensor([verdict is False for verdict in verdicts]) & ~is_spared
 
 
 def row_builder(selection: Selection, config: RaftConfig, format: ResponseFormat) -> Callable[[int], Row]:
