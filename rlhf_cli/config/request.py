@@ -138,6 +138,7 @@ def read_request(
         recipe = next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
         layers = _with_sharing(layers) if len(listed) > 1 else layers
         layers = [_with_source(stage, layer, recipe, files) for layer in layers] + words.layers
+        layers = _without_shared_epochs(stage, layers, listed, chain)
         # The presets that name the stage also override the shared arguments.
         layers.sort(key=lambda layer: layer.position == STAGE_ARGUMENTS)
         hydra = _hydra_values(stage, name, files, words)
@@ -173,6 +174,22 @@ def _with_sharing(layers: list[Layer]) -> list[Layer]:
     own = {layer.position for layer in layers if layer.section}  # a preset has the position of its choice
     return [
         layer._replace(is_shared=0 < layer.position < SHARED_ARGUMENTS and layer.position not in own)
+        for layer in layers
+    ]
+
+
+def _without_shared_epochs(
+    stage: StageInfo, layers: list[Layer], listed: Sequence[StageInfo], chain: Sequence[str]
+) -> list[Layer]:
+    """Leave train.epochs to the supervised stages that an RL stage shares it with: an epoch of RL costs far more."""
+
+    def is_for_others(layer: Layer) -> bool:
+        in_chain = [STAGES[name] for name in chain] if layer.position == SHARED_ARGUMENTS else []
+        sharing = listed if layer.is_shared else in_chain
+        return stage.iterates and any(other.trains and not other.iterates for other in sharing)
+
+    return [
+        layer._replace(values=without_options(layer.values, ["train.epochs"])) if is_for_others(layer) else layer
         for layer in layers
     ]
 

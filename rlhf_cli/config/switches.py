@@ -29,6 +29,7 @@ LAST_LAYERS = "model.trainable.last_layers"
 CLIP_HIGH = "ppo.clip_range_high"
 NORMALIZE = "reward.normalize"
 CLIP = "reward.clip"
+ITERATIONS = ("ppo.num_iterations", "raft.num_iterations", "distill.num_iterations")
 # By the start of the options that need them.
 SWITCHES = {
     "lora.": Switch(LORA, "=true (or lora=r16)"),
@@ -40,6 +41,7 @@ SWITCHES = {
     "optim.min_lr_ratio": Switch("optim.schedule", "=linear or cosine", lambda name: name in ("linear", "cosine")),
     "optim.min_warmup_steps": Switch("optim.warmup_ratio", " > 0"),
     "train.early_stopping.min_delta": Switch("train.early_stopping.patience", " > 0"),
+    **dict.fromkeys(ITERATIONS, Switch("train.epochs", "=null", lambda epochs: epochs is None)),
     "generation.num_prompts": Switch("generation.prompts", "=[]", lambda prompts: not prompts),
     CLIP_HIGH: Switch("ppo.loss", "=clip", lambda loss: loss == "clip"),
     "logging.wandb_project": Switch("logging.wandb", "=true"),

@@ -32,7 +32,7 @@ def rlhf(capsys):
 
 MEANT = """
 grpo train.max_steps=4 -> grpo.num_iterations=4 (same as ppo.num_iterations
-grpo train.epochs=1 -> grpo.num_iterations=...
+grpo num_train_epochs=1 -> train.epochs=1
 grpo train.global_batch_size=16 -> grpo.rollout_batch_size=16
 grpo grpo.num_generations=4 -> use grpo.samples_per_prompt=4
 grpo ppo.num_generations=4 -> use ppo.samples_per_prompt=4

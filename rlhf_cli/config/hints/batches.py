@@ -133,14 +133,9 @@ def epochs(request: Request) -> Advice | None:
     command = request.command
     if request.name == "num_train_epochs" and request.integer("max_steps") and "train.seed" in command.options:
         return unneeded("max_steps overrides it")
-    if "train.epochs" in command.options:
-        return command.assign("train.epochs", request.value)
     if "raft.epochs" in command.options:
-        return command.assign("raft.epochs", request.value, "in each iteration; raft.num_iterations sets their number")
-    if (key := _iterations_key(request)) is None:
-        return None
-    note = "the length of a run is set in iterations: epochs x prompts x responses per prompt / responses per iteration"
-    return Advice({key: UNKNOWN}, note)
+        return command.assign("raft.epochs", request.value, "in each iteration; train.epochs is over the prompts")
+    return command.assign("train.epochs", request.value) if "train.epochs" in command.options else None
 
 
 def episodes(request: Request) -> Advice | None:

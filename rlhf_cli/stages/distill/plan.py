@@ -37,12 +37,11 @@ def describe(config: DistillConfig, prompts: PreparedPrompts) -> Rows:
     origin = f"from the student, at most {config.generation.max_new_tokens} tokens each"
     if settings.responses == "data":
         origin = f"from the data, whose longest row has {prompts.longest_row} tokens"
-    epochs = settings.num_iterations * settings.batch_size / len(prompts.train)
     loss = f"jsd with beta {settings.jsd_beta:g}" if settings.divergence == "jsd" else settings.divergence
     total = settings.total_steps
     warm_up = warmup_steps(config.optim, total)
     return [
-        ("responses", f"{settings.num_iterations} x {settings.batch_size:,} {origin}; {epochs:,.1f} epochs"),
+        ("responses", f"{settings.num_iterations} x {settings.batch_size:,} {origin}"),
         ("loss", f"{loss} over the whole vocabulary, at temperature {settings.temperature:g}"),
         ("steps", f"{settings.num_mini_batches} per iteration, {total} in all, {warm_up} of them warm-up"),
     ]

@@ -22,6 +22,7 @@ from rlhf_cli.store.branch_point import BRANCH, BRANCH_STATE
 from rlhf_cli.store.layout import is_checkpoint
 from rlhf_cli.store.manifest import read_json_object, read_manifest, with_derived_values
 from rlhf_cli.store.upgrade import upgrade_loop_state
+from rlhf_cli.training.plan.rl.epochs import with_epochs
 
 STATISTICS = "reward_statistics.json"  # in a finished run
 REWARD = ("reward.sources", "environment.path", *EPISODES)  # the options that decide the sources' values
@@ -97,7 +98,7 @@ def branch_state(resolver: Resolver, num_prompts: int, data_digest: str | None) 
     Args:
         data_digest: That of the new run; None in a dry run.
     """
-    config: PpoConfig = resolver.config
+    config: PpoConfig = with_epochs(resolver.config, num_prompts)
     ppo = config.ppo
     if ppo.continue_from is None or resolver.parent is None:
         _log_restart(config)

@@ -45,13 +45,12 @@ def describe(config: RaftConfig, prompts: PreparedPrompts) -> Rows:
     else:
         warm_up = f"{warmup_steps(config.optim, iterations * each)} of them warm-up"
     in_all = iterations * settings.num_samples
-    passes = iterations * settings.num_prompts / len(prompts.train)
     return [
         (
             "responses",
             f"{iterations} x {settings.num_samples:,} ({settings.num_prompts:,} prompts x"
             f" {settings.samples_per_prompt}), at most {longest} tokens each; {in_all:,} responses,"
-            f" {in_all * longest:,} tokens in all; {passes:,.1f} epochs over the prompts",
+            f" {in_all * longest:,} tokens in all",
         ),
         ("ranked by", measure),
         ("selected", selected),

@@ -20,6 +20,7 @@ from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
+from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import largest_pass
 from rlhf_cli.training.plan.rl.reward_rows import check_reward_models, check_reward_rows
@@ -71,7 +72,9 @@ def start_models(
     """
     checkpoint = checkpointer.restore()
     longest = longest_context(config, prompts)
-    config = run.resolve(Phase.DATA, model_facts(config, bundle.template.name, bundle))
+    facts = model_facts(config, bundle.template.name, bundle)
+    config = run.resolve(Phase.DATA, facts, with_epochs(run.config, len(prompts.train)))
+    run.say(describe_epochs(config, len(prompts.train)))
     models = load_models(plan_memory(config, bundle, longest, run), bundle, prompts, checkpointer, run)
     prepare_rewards(models, prompts, state)
     generator = open_generator(models, prompts)

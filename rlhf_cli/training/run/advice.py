@@ -49,6 +49,8 @@ def length_in_iterations(config: RlConfig) -> RunLength:
     steps = iterations.num_iterations * iterations.num_steps
     wanted = max(ADVISED_STEPS, 2 * steps)
     length = RunLength(steps, f"{config.stage}.num_iterations={math.ceil(wanted / iterations.num_steps)}")
+    if config.train.epochs is not None:  # it overrides the iterations
+        length = RunLength(steps, f"train.epochs={config.train.epochs * math.ceil(wanted / steps):g}")
     if config.train.save_every or config.models.keeps_final_state:
         return length._replace(in_place=_extending(config))
     option = STAGES[config.stage].branch_option

@@ -109,12 +109,12 @@ def test_the_raft_articles_recipe(llama: Path) -> None:
     source = f"reward.sources=[{{type: model, path: {llama / 'reward'}}}]"
     words = ["conf=hh_rlhf_llama_7b", f"model.path={llama / 'policy'}", "data.path=pairs.jsonl", source]
     words.append("raft.min_reward=auto")
-    # 20 x 8192 = 163,840 responses; x 128 = 20,971,520 tokens; 20 x 1024 / 10240 = 2 epochs over the prompts.
+    # 20 x 8192 = 163,840 responses; x 128 = 20,971,520 tokens.
     # 4 epochs x 1024 / 64 = 64 steps; 20 x 64 = 1280.
     config = compose_stage("raft", words).config
     assert dict([*describe_raft(config, Mock(train=range(10240))), describe_batch(config, 8)]) == {
         "responses": "20 x 8,192 (1,024 prompts x 8), at most 128 tokens each; 163,840 responses, 20,971,520 tokens in"
-        " all; 2.0 epochs over the prompts",
+        " all",
         "ranked by": "reward",
         "selected": "1,024 per iteration, the best 1 in 8 of the responses to each prompt (KL to the policy:"
         " 1.20 nats at most), 4"

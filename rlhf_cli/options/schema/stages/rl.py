@@ -62,6 +62,9 @@ class PtxConfig(Options):
 class RlTrainConfig(ParallelConfig):
     """Micro-batches, evaluation and checkpoint intervals of PPO and RAFT."""
 
+    epochs: float | None = opt(
+        None, "passes over the training prompts; overrides the stage's num_iterations", gt=0, extends=True
+    )
     micro_batch_size: IntOrAuto = opt(
         UnsetInt(8),
         "average responses per forward pass on one rank; auto = by train.micro_batch_tokens",
@@ -102,6 +105,7 @@ class RlTrainConfig(ParallelConfig):
 @dataclass
 class EvalConfig(TaxConfig):
     num_prompts: int = opt(64, "number of held-out prompts per evaluation", ge=1)
+    samples_per_prompt: int = opt(1, "responses to each held-out prompt; standard errors are over the prompts", ge=1)
     pick: Literal["proportional", "first"] = opt(
         "proportional",
         "the prompts to use if more are held out; proportional: the first ones of each file, data_source and"
@@ -112,6 +116,11 @@ class EvalConfig(TaxConfig):
         None, "name of a reward source of weight 0 whose held-out score chooses the best policy; null = the reward"
     )
     temperature: float | None = opt(1.0, "sampling temperature for evaluation; null = generation.temperature", ge=0)
+
+    @property
+    def num_responses(self) -> int:
+        """The most responses of an evaluation."""
+        return self.num_prompts * self.samples_per_prompt
 
 
 @dataclass
@@ -148,6 +157,11 @@ class IterationPlan(NamedTuple):
     lag: int = 0
     is_generated: bool = True
     selects: bool = False
+
+    @property
+    def num_prompts(self) -> int:
+        """Per iteration, without those that replace a group of equal rewards."""
+        return self.num_responses // self.group_size
 
 
 class ModelPlan(NamedTuple):
@@ -365,9 +379,12 @@ class RlConfig(TrainingStageConfig, Options):
             yield Problem("generation.temperature", "must be > 0: training needs sampled responses, not greedy ones")
         hold_out = "data.validation_split_percentage or data.eval_path"
         if not self.has_held_out:
-            yield from unread(self.eval, ("num_prompts", "select_by", "temperature"), hold_out, "eval.")
+            names = ("num_prompts", "samples_per_prompt", "select_by", "temperature")
+            yield from unread(self.eval, names, hold_out, "eval.")
             for number, source in enumerate(self.reward.sources):
                 yield from unread(source, ("held_out_only",), hold_out, f"reward.sources[{number}].")
+        elif self.eval_temperature == 0:
+            yield from unread(self.eval, ("samples_per_prompt",), "eval.temperature > 0", "eval.")
         if self.selection is None:
             yield from unread(self.eval, ("select_by",), "`rlhf ppo`, `grpo` or `raft`", "eval.")
         if not self.has_held_out and self.eval.tax_path is None:

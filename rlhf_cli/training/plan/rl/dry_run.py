@@ -37,6 +37,7 @@ from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.training.plan.disk import describe_disk
 from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
+from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.models import PlannedModels, comparable_bundle
@@ -90,7 +91,7 @@ def show_plan(
         prompts = without_held_out_prompts(prompts, None)
     bundle = for_data(bundle, prompts, config)
     facts = model_facts(config, bundle.template.name, comparable_bundle(config, bundle))
-    config = apply_phase(resolver, Phase.DATA, config, facts)
+    config = apply_phase(resolver, Phase.DATA, with_epochs(config, len(prompts.train)), facts)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
     longest = longest_context(config, prompts)
     is_resumed = planned_command.get(PlannedCommand()).resumed is not None
@@ -122,6 +123,7 @@ def show_plan(
     rows = [
         ("prompts", f"{len(prompts.train)} to train on, {held_out} to evaluate on, the longest has {num_tokens} tokens")
     ]
+    rows.append(("epochs", describe_epochs(config, len(prompts.train))))
     rows += describe_images(bundle, config.model)
     rows += [*describe(config, prompts), describe_batch(config, world_size)]
     num_held_out = min(len(prompts.eval or ()), config.eval.num_prompts)
@@ -135,7 +137,7 @@ def show_plan(
     limit = config.generation.max_new_tokens
     evaluations = None
     if prompts.eval:
-        num_evaluated = config.num_evaluations(num_held_out) * num_held_out
+        num_evaluated = config.num_evaluations(num_held_out) * num_held_out * config.eval.samples_per_prompt
         evaluations = Workload(num_evaluated, 1, limit, coverage[EVALUATED].fractions)
     training = Workload(
         config.num_scored, config.iterations.group_size, limit, coverage[TRAINING].fractions, evaluations
@@ -192,7 +194,8 @@ def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
         return [("result", "the last policy" + (f"; to keep the best one, {HOLD_OUT}" if plan.measure else ""))]
     every = config.eval_interval(num_prompts)
     when = f"at the start, every {every} iterations and at the end" if every else "at the start and at the end"
-    text = f"{config.num_evaluations(num_prompts)} on {num_prompts} prompts: {when}"
+    each = f" x {config.eval.samples_per_prompt}" if config.eval.samples_per_prompt > 1 else ""
+    text = f"{config.num_evaluations(num_prompts)} on {num_prompts} prompts{each}: {when}"
     if config.evaluates_on_change:
         text += "; more whenever the KL has risen or a new alarm is raised"
     if not config.evaluates_kl:

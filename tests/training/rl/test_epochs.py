@@ -1,0 +1,84 @@
+"""train.epochs in the stages that generate responses."""
+
+from collections import Counter
+
+import pytest
+
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
+from rlhf_cli.training.run.advice import length_in_iterations
+from tests.support.rl_cases import Runs, rows, said
+
+CHAIN = "train: {epochs: 3}\nstages:\n  sft: {}\n  grpo: {}\n  raft: {train: {epochs: 2}}\n"
+
+
+def config_of(stage, words, **more):
+    composed = compose_stage(stage, words.split(), **more)
+    assert not composed.problems
+    return composed.config
+
+
+@pytest.mark.parametrize(
+    ("stage", "words", "num_prompts", "expected"),
+    [
+        ("grpo", "train.epochs=1 grpo.rollout_batch_size=128 grpo.samples_per_prompt=8", 20_000, 1250),
+        ("grpo", "conf=qwen3_8b train.epochs=2 grpo.rollout_batch_size=64 grpo.samples_per_prompt=8", 100, 25),
+        ("ppo", "train.epochs=1 ppo.rollout_batch_size=16", 17, 2),
+        ("ppo", "train.epochs=0.1 ppo.rollout_batch_size=1", 30, 3),
+        ("raft", "train.epochs=2 raft.batch_size=8 raft.top_fraction=0.25", 40, 10),
+        ("raft", "train.epochs=2 raft.batch_size=8 raft.top_fraction=0.25 raft.strategy=top", 48, 3),
+        ("distill", "train.epochs=0.5 distill.batch_size=10", 100, 5),
+        ("ppo", "ppo.num_iterations=7", 1000, 7),
+    ],
+)
+def test_epochs_become_iterations(stage, words, num_prompts, expected):
+    assert with_epochs(config_of(stage, words), num_prompts).iterations.num_iterations == expected
+
+
+def test_a_run_says_how_many_prompts_it_takes():
+    config = config_of("grpo", "grpo.num_iterations=100 grpo.rollout_batch_size=128 grpo.samples_per_prompt=8")
+    assert "8.0% of 20,000; train.epochs=1" in describe_epochs(config, 20_000)
+    assert "2.5 epochs of 640" in describe_epochs(config, 640)
+
+
+def test_advice_lengthens_a_run_by_the_option_that_decides():
+    config = with_epochs(config_of("grpo", "train.epochs=1.5"), 100_000)
+    assert length_in_iterations(config).longer == "train.epochs=3"
+
+
+@pytest.mark.parametrize(
+    ("stage", "words", "chain", "expected"),
+    [
+        ("sft", "", (), 3),
+        ("grpo", "", (), None),
+        ("raft", "", (), 2),
+        ("grpo", "train.epochs=4", (), 4),
+        ("grpo", "train.epochs=4", ("sft", "grpo"), None),
+        ("raft", "train.epochs=4", ("sft", "raft"), 2),
+        ("grpo", "train.epochs=4", ("raft", "grpo"), 4),
+        ("grpo", "stages.grpo.train.epochs=4", ("sft", "grpo"), 4),
+    ],
+)
+def test_epochs_that_are_shared_with_a_supervised_stage_are_its_own(tmp_path, stage, words, chain, expected):
+    (tmp_path / "chain.yaml").write_text(CHAIN)
+    assert config_of(stage, f"conf={tmp_path}/chain.yaml {words}", chain=chain).train.epochs == expected
+
+
+def test_iterations_that_a_file_would_override_are_rejected(tmp_path):
+    (tmp_path / "run.yaml").write_text("train: {epochs: 3}\n")
+    (problem,) = compose_stage("grpo", [f"conf={tmp_path}/run.yaml", "grpo.num_iterations=5"]).problems
+    assert problem.key == "grpo.num_iterations"
+    assert "train.epochs=null" in problem.message
+
+
+def test_each_epoch_takes_every_prompt_once_and_more_epochs_extend_the_run(tmp_path, run_on_ranks):
+    ppo = Runs("ppo", tmp_path, run_on_ranks)  # 32 training prompts
+    run_dir = tmp_path / "run"
+    words = ["ppo.rollout_batch_size=16", "generation.max_new_tokens=2", "train.save_every=1"]
+    for epochs in (1, 2):
+        assert ppo.run(run_dir, *words, f"train.epochs={epochs}")["iterations"] == 2 * epochs
+        taken = Counter(row["prompt_row"] for path in (run_dir / "rollouts").glob("*.jsonl") for row in rows(path))
+        assert list(taken.values()) == [epochs] * 32
+    assert [line["epoch"] for line in read_metrics(run_dir)] == [0, 0.5, 1, 1.5, 2]
+    assert "4 x 16 prompts, which is 2.0 epochs of 32" in said(run_dir)
