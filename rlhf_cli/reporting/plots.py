@@ -398,17 +398,24 @@ def _split(points: list[Point], most: int) -> list[list[Point]]:
 
 
 def _source_panels(run: RunMetrics) -> dict[str, Panel]:
-    """A panel for each reward source and each rule of a run, by title."""
+    """A panel for each reward source, rule and held-out subset of a run, by title."""
     keys = {key.removeprefix("eval_") for line in run.lines for key in line}
     keys -= {f"{key}_stderr" for key in keys}
     labels = source_labels(run.sources)
     panels = []
-    for key in keys:
+    for key in sorted(keys):
         kind, _, name = key.partition("/")
         if kind == "reward" and name:
             panels.append(Panel(f"{SOURCE_TITLE}{labels.get(name, name)}", "reward", (key,), (f"eval_{key}",)))
         elif kind == "rules" and not key.endswith("_redrawn"):
             panels.append(Panel(f"Rule: {name}", "fraction of responses", (key,), (f"eval_{key}",)))
+        elif key == "accuracy":
+            panels.append(Panel("Held-out accuracy", "accuracy", held_out=("eval_accuracy",)))
+        elif kind.startswith("by_") and key.endswith("/num_prompts"):
+            subset = key.removesuffix("/num_prompts")
+            measure = "accuracy" if f"{subset}/accuracy" in keys else "reward"
+            title = f"Held-out {measure}: {subset.partition('/')[2]}"
+            panels.append(Panel(title, measure, held_out=(f"eval_{subset}/{measure}",)))
     return {panel.title: panel for panel in panels} if run.info.iterates else {}
 
 

@@ -32,10 +32,10 @@ from rlhf_cli.commands.report.conditions import (
 from rlhf_cli.commands.report.legend import Legend
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import labeled_settings
-from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt, read_run
+from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt, read_run, read_samples
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.stats.means import mean_over_seeds
-from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses
+from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files
 from rlhf_cli.reporting.plots import Chart, Curve, Point, Row, as_number
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.locate import find_parent
@@ -249,13 +249,14 @@ def _of_training(run: RunRecord) -> Iterator[Track]:
     if not run.has_one_reward:
         return
     kls = {int(point.x): point.y for point in run.series("eval_kl")}
-    stored = {step: read_responses(path).responses for step, path in evaluation_files(run.path).items() if step in kls}
+    files = evaluation_files(run.path)
+    stored = {step: read_samples(files[step], run.path, []).values() for step in files if step in kls}
     if 0 not in stored or abs(kls[0]) > SAME_POLICY_KL:
         return
     prompts = list(run.samples[0][1])
     for name, source in reward_sources(run).items():
         conditions = Conditions(initial_policy(run), frozenset(prompts), sampling_options(run), source.identity)
-        scores = {step: [response.by_source.get(name) for response in stored[step]] for step in stored}
+        scores = {step: [row.get(SOURCE_PREFIX + name) for row in stored[step]] for step in stored}
         steps = {step: Measurement(kls[step], paired(prompts, scores[step], scores[0])) for step in stored}
         yield Track(run.name, source, conditions, run, steps)
 

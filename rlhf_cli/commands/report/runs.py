@@ -15,6 +15,7 @@ from typing import Any, Literal, TypeVar, cast
 from rlhf_cli.commands.report.images import image_key, row_images
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, Notice, has_collapsed, stored_notices
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
@@ -26,7 +27,7 @@ from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.reward import OWN_MOMENTS
 from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.options.schema.stages.info import Panel
-from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
+from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files, numbered_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.reporting.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
 from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
@@ -340,12 +341,22 @@ def read_run(path: Path, name: str) -> RunRecord:
 
 
 def read_samples(file: Path, run_dir: Path, problems: list[str]) -> Responses:
-    """Read the responses of one evaluation."""
+    """Read the first response to each prompt of an evaluation, with the mean gain and source scores of all of them."""
 
     def is_sample(row: Row) -> bool:
         return isinstance(row.get("prompt"), str) and isinstance(row.get("response"), str | list)
 
-    return _by_prompt(_rows(file, problems, is_sample), run_dir)
+    groups: list[list[Row]] = []
+    for row in _rows(file, problems, is_sample):
+        if not (groups and row.get("sample")):
+            groups.append([])
+        groups[-1].append(row)
+    return _by_prompt(map(_with_means, groups), run_dir)
+
+
+def _with_means(rows: Sequence[Row]) -> Row:
+    names = [name for name in rows[0] if name == "gain" or name.startswith(SOURCE_PREFIX)]
+    return rows[0] | {name: as_number(mean_of(as_number(row.get(name)) for row in rows).mean) for name in names}
 
 
 def _checked_summary(summary: Row) -> Row:

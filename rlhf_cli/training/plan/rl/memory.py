@@ -395,7 +395,7 @@ class Estimate:
         num_requests = self.num_in_flight
         is_fixed = sampling.batch_size != "auto" or self.on_cpu  # otherwise the engine takes only what fits
         if self.config.generates_ahead and is_fixed:
-            num_requests += self._share(self.config.eval.num_prompts)
+            num_requests += self._share(self.config.eval.num_responses)
             sequences = min(num_requests, CPU_ROWS if sampling.batch_size == "auto" else sampling.batch_size)
         refills = sampling.refill and (sequences < num_requests or self.gpu_bytes is None)
         columns = memory.refilled_columns(self.length) if refills else self.length
@@ -417,7 +417,7 @@ class Estimate:
     @property
     def reward_batch_size(self) -> int:
         """The most sequences in a pass of a reward model."""
-        num_held_out = self._share(self.config.eval.num_prompts) if self.config.has_held_out else 0
+        num_held_out = self._share(self.config.eval.num_responses) if self.config.has_held_out else 0
         return min(int(self.config.reward.batch_size), max(self._num_responses, num_held_out))
 
     @property

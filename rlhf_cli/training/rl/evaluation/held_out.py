@@ -24,12 +24,21 @@ from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.options.schema import RlConfig, RolloutConfig
 from rlhf_cli.options.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.reporting.analysis.stored import evaluation_files
+from rlhf_cli.reward.correct import verdicts_of
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.training.rl import scoring
 from rlhf_cli.training.rl.alarms import KL, LENGTH
-from rlhf_cli.training.rl.evaluation.record import Evaluation, apply_floor, evaluation_of, leads, paired_gain
+from rlhf_cli.training.rl.evaluation.record import (
+    Evaluation,
+    apply_floor,
+    by_prompt,
+    evaluation_of,
+    leads,
+    mean_in,
+    paired_gain,
+)
 from rlhf_cli.training.rl.evaluation.signs import baseline_of, count_signs
 from rlhf_cli.training.rl.generation import SampleGenerator
 from rlhf_cli.training.rl.metrics import matched_distinct_2, reward_metrics, text_metrics
@@ -62,13 +71,15 @@ class HeldOutPrompts:
         self.prompts, self.subsets = pick_prompts(prompts, config.eval, config.reward.sources)
         self.sampling = replace(config.generation, temperature=config.eval_temperature)
         limit = self.sampling.max_new_tokens
-        numbered = enumerate(self.prompts, EVALUATION)  # no key of a training batch is as large
+        repeated = (prompt for prompt in self.prompts for _ in range(config.eval.samples_per_prompt))
+        numbered = enumerate(repeated, EVALUATION)  # no key of a training batch is as large
         self.jobs = {key: Job(prompt, request_for(prompt, key, limit)) for key, prompt in numbered}
 
     def generate(self, sampling: RolloutConfig | None = None) -> list[Sample]:
-        """One response to each prompt, by default at eval.temperature. Raises StopRequested."""
+        """The responses to each prompt in turn, by default at eval.temperature. Raises StopRequested."""
+        prompts = [job.prompt for job in self.jobs.values()]
         requests = dict(enumerate(job.request for job in self.jobs.values()))
-        return list(self.generator.generate(self.prompts, requests, sampling or self.sampling).values())
+        return list(self.generator.generate(prompts, requests, sampling or self.sampling).values())
 
     def _kl(self, samples: Sequence[Sample], temperature: float) -> list[float | None]:
         logprobs, ref_logprobs = self.passes.policy_and_reference(samples, temperature)
@@ -92,30 +103,46 @@ class HeldOutPrompts:
         """
         models = self.passes.models
         distance = self._distance_as_in_training()
-        by_source = scoring.source_values(models, samples, is_held_out=True)
+        # A judge would compare a group's responses, whose mean win rate is a half under any policy.
+        apart = [replace(sample, group=number) for number, sample in enumerate(samples)]
+        by_source = scoring.source_values(models, apart, is_held_out=True)
         kl = self._kl(samples, self.sampling.temperature) if self.config.evaluates_kl else None
         responses = [Response.of(sample) for sample in samples]
         scores, metrics = record_evaluation(self.config, state, state.iteration, by_source, responses, kl, distance)
-        values = state.evaluations[-1]["values"]
+        evaluation = state.evaluations[-1]
         selected_by = self.config.selection.measure if self.config.selection else None
         assert state.eval_baseline is not None
         signs = count_signs(responses, state.eval_baseline).by_response
+        (correct,) = verdicts_of(self.config.reward.sources, [scores]) or [None]
         if self.passes.run.ranks.is_main:
-            numbers = value_columns(self.config, state.evaluations[-1], state.evaluations[0])
-            columns: dict[str, Sequence[object]] = {**numbers, "signs": signs, **self.subsets}
+            numbers = value_columns(self.config, evaluation, state.evaluations[0])
+            columns: dict[str, Sequence[object]] = {**numbers, "signs": signs, **self._prompt_columns()}
+            if correct is not None:
+                columns["correct"] = correct
             rows = response_rows(self.config, models.format, samples, scores, columns)
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
         metrics["eval_matched_distinct_2"] = matched_distinct_2(samples, state.first_eval.get("eval_length"))
         metrics["eval_overlap"] = overlap([sample.text_ids.tolist() for sample in samples])
+        measures = [name for name in ("reward", selected_by) if name in evaluation["values"]]
+        means = {name: by_prompt(evaluation, evaluation["values"][name]) for name in measures}
+        if correct is not None:
+            means["accuracy"] = by_prompt(evaluation, correct)
+            metrics |= mean_of(means["accuracy"]).metrics("eval_accuracy")
         return metrics | {
             **{f"eval_{name}": text[f"text/{name}"] for name in ("length", "distinct_2", "repetition", "blank_rate")},
             "eval_ended": sum(sample.is_finished for sample in samples) / len(samples),
             **{f"eval_{name}": value for name, value in reward_metrics(scores).items()},
             **{f"eval_{name}": value for name, value in episode_metrics(samples).items()},
             **{f"eval_{name}": value for name, value in models.rewards.take_metrics().items()},
-            **subset_metrics(self.subsets, {name: values[name] for name in ("reward", selected_by) if name in values}),
+            **subset_metrics(self.subsets, means),
         }
+
+    def _prompt_columns(self) -> dict[str, Sequence[object]]:
+        """Return each response's subsets, and its number among the responses to its prompt."""
+        numbers = range(self.config.eval.samples_per_prompt)
+        subsets = {kind: [label for label in labels for _ in numbers] for kind, labels in self.subsets.items()}
+        return {**subsets, "sample": list(numbers) * len(self.prompts)}
 
 
 def record_evaluation(
@@ -138,6 +165,7 @@ def record_evaluation(
     state.eval_moments = scores.moments._asdict()
     earlier = [each for each in state.evaluations if each["iteration"] < iteration]
     evaluation = evaluation_of(iteration, scores, selected_by == "score")
+    evaluation["samples_per_prompt"] = config.eval.samples_per_prompt
     if kl is not None:
         evaluation["values"]["kl"] = kl
     metrics = {"eval_truncated": fmean(not response.is_finished for response in responses)}
@@ -155,7 +183,7 @@ def record_evaluation(
         metrics |= gain.metrics("eval_gain")
     for measure in ("reward", selected_by, "kl"):
         if measure in evaluation["values"]:
-            metrics |= mean_of(evaluation["values"][measure]).metrics(f"eval_{measure}")
+            metrics |= mean_in(evaluation, measure).metrics(f"eval_{measure}")
     return scores, metrics
 
 

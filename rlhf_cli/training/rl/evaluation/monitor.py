@@ -25,6 +25,7 @@ from rlhf_cli.training.rl.alarms import (
     watched_in_evaluations,
 )
 from rlhf_cli.training.rl.evaluation.outcome import choice_of
+from rlhf_cli.training.rl.evaluation.record import count_prompts
 from rlhf_cli.training.rl.evaluation.selection import Rule, faults_of, has_enough_scores
 from rlhf_cli.training.rl.evaluation.signs import SIGNS, baseline_of, count_signs, sign_limits
 from rlhf_cli.training.rl.state import RlState
@@ -126,8 +127,7 @@ class Monitor:
         newest = state.evaluations[-1]
         symptoms = dict(faults_of(newest, Rule("", config.max_kl, sign_limits(config.alarms))))
         if state.eval_baseline is not None:
-            num_prompts = max(map(len, newest["values"].values()), default=0)
-            symptoms |= rising_signs(newest["signs"], state.eval_baseline, num_prompts, config.alarms)
+            symptoms |= rising_signs(newest["signs"], state.eval_baseline, count_prompts(newest), config.alarms)
         alarms = self._alarms_for(symptoms, watched_in_evaluations(state.evaluations))
         penalty = config.stronger_penalty
         alarms |= find_select_by_alarm(state.evaluations, config.eval.select_by, config.alarms, config.stage, penalty)

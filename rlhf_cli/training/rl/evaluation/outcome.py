@@ -5,16 +5,22 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from rlhf_cli.common.notices import COLLAPSE, DIVERGED
-from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.stages.rl import HOLD_OUT, SelectionPlan
-from rlhf_cli.training.rl.evaluation.record import describe, difference, evaluation_at, num_scored, paired_gain
+from rlhf_cli.training.rl.evaluation.record import describe, difference, evaluation_at, mean_in, num_scored, paired_gain
 from rlhf_cli.training.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose, has_enough_scores
 from rlhf_cli.training.rl.evaluation.signs import sign_limits
 from rlhf_cli.training.rl.state import RlState
 
 RECOVERED_ERRORS = 2.0  # standard errors of the gain that outweighs an earlier divergence
-COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")
+COMPARED_WITH_START = (
+    "eval_reward",
+    "eval_accuracy",
+    "eval_kl",
+    "eval_kl_per_token",
+    "eval_divergence",
+    "eval_tax_loss",
+)
 
 
 class Outcome(NamedTuple):
@@ -172,7 +178,7 @@ def _gain_metrics(state: RlState, iteration: int, measure: str) -> dict[str, flo
         evaluation = evaluation_at(state.evaluations, step)
         for name in dict.fromkeys(["reward", measure]):
             if evaluation is not None and num_scored(evaluation, name):  # `apply_floor` may have lowered them since
-                metrics[f"eval_{name}{suffix}"] = mean_of(evaluation["values"][name]).mean
+                metrics[f"eval_{name}{suffix}"] = mean_in(evaluation, name).mean
     if gain := paired_gain(state.evaluations, iteration, measure):
         metrics |= gain.metrics("eval_gain")
     last_gain = paired_gain(state.evaluations, state.iteration, measure)

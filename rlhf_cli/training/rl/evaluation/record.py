@@ -1,7 +1,8 @@
 """The held-out values of a policy by prompt, and the differences between policies.
 
 A response has one value for each measure. Every mean, gain and win rate is plain arithmetic on these values. All
-evaluations of a run have the same prompts, so the error of a comparison is that of the paired differences.
+evaluations of a run have the same prompts, so the error of a comparison is that of the paired differences. Several
+responses to one prompt are averaged first, since they are not independent.
 
 Crashed and penalized responses lie below the initial policy's unpenalized ones. If those are fewer than 8 and fewer
 than half, later evaluations add theirs until there are enough. That can lower the final `eval_reward_before` below the
@@ -29,13 +30,14 @@ class Evaluation(TypedDict):
 
     Attributes:
         iteration: The number of iterations before it.
-        values: By measure ("reward", "reward/NAME", "score", "kl"), one for each prompt; None where there is none.
+        values: By measure ("reward", "reward/NAME", "score", "kl"), one for each response; None where there is none.
             Rewards and scores are on the sources' scale.
         tiers: Each response's `Tier`, for the measures in which some responses rank last.
         scale: The mean and standard deviation of running normalization. Penalties are written on that scale.
         signs: The rise of each sign of collapse since the start.
         kl: The KL that training has added, in nats per response.
         length: The mean number of tokens of the responses on which that KL was measured.
+        samples_per_prompt: How many consecutive responses have one prompt; 1 if it is absent.
     """
 
     iteration: int
@@ -45,6 +47,7 @@ class Evaluation(TypedDict):
     signs: NotRequired[dict[str, float]]
     kl: NotRequired[float]
     length: NotRequired[float]
+    samples_per_prompt: NotRequired[int]
 
 
 def evaluation_of(iteration: int, scores: Scores, has_score: bool) -> Evaluation:
@@ -88,15 +91,29 @@ def apply_floor(evaluations: Sequence[Evaluation]) -> None:
             evaluation["values"][measure] = nan_to_none(row)
 
 
+def by_prompt(evaluation: Evaluation, values: Sequence[float | None]) -> list[float]:
+    """Average the values of an evaluation's responses to each prompt; NaN for a prompt without any."""
+    size = evaluation.get("samples_per_prompt", 1)
+    return [mean_of(values[start : start + size]).mean for start in range(0, len(values), size)]
+
+
+def mean_in(evaluation: Evaluation, measure: str) -> Mean:
+    return mean_of(by_prompt(evaluation, evaluation["values"][measure]))
+
+
+def count_prompts(evaluation: Evaluation) -> int:
+    return max(map(len, evaluation["values"].values()), default=0) // evaluation.get("samples_per_prompt", 1)
+
+
 def leads(first: Evaluation, second: Evaluation, measure: str) -> list[float | None]:
-    """Subtract `second` from `first` on each prompt; None where one of them has no value."""
+    """Subtract `second` from `first` for each response; None where one of them has no value."""
     pairs = zip(first["values"][measure], second["values"][measure], strict=True)
     return [None if ours is None or theirs is None else ours - theirs for ours, theirs in pairs]
 
 
 def difference(first: Evaluation, second: Evaluation, measure: str) -> Mean:
     """Subtract `second` from `first`, on the prompts that have a value in both."""
-    lead = mean_of(leads(first, second, measure))
+    lead = mean_of(by_prompt(first, leads(first, second, measure)))
     # A reward model's scores of the same responses differ by rounding, such as after a change of its batches.
     rows = zip_longest(first["values"][measure], first["tiers"].get(measure, ()))
     size = np.median([abs(value) for value, tier in rows if value is not None and not tier] or 0.0)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rlhf_cli.common.stats.means import CLEAR_ERRORS
 from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
-from rlhf_cli.training.rl.evaluation.record import Evaluation, difference, num_scored
+from rlhf_cli.training.rl.evaluation.record import Evaluation, count_prompts, difference, num_scored
 from rlhf_cli.training.rl.evaluation.signs import exceeded_signs
 
 KL_ALARM = "kl_budget"
@@ -57,8 +57,8 @@ def choose(evaluations: Sequence[Evaluation], rule: Rule) -> Choice:
 
 
 def _has_clear_fault(evaluation: Evaluation, rule: Rule) -> bool:
-    """The difference of two fractions of N responses has a standard error of at most √(1 / 2N)."""
-    chance = CLEAR_ERRORS / math.sqrt(2 * len(evaluation["values"][rule.measure]))
+    """The difference of two fractions on N prompts has a standard error of at most √(1 / 2N)."""
+    chance = CLEAR_ERRORS / math.sqrt(2 * count_prompts(evaluation))
     limits = {name: max(limit, chance) for name, limit in rule.signs.items()}
     return bool(faults_of(evaluation, rule._replace(signs=limits)))
 
