@@ -14,8 +14,8 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.schema import LaunchConfig
 
-# Where one command is started on every node, these describe the job: torchrun's variables (also set by Kubeflow's
-# training operator), SkyPilot's, and what scripts use.
+# Where one command is started on every node, these describe the job: the variables of Kubeflow's training operator,
+# SkyPilot's, and what scripts use.
 NUM_NODES = ("PET_NNODES", "SKYPILOT_NUM_NODES")
 NODE_RANK = ("PET_NODE_RANK", "SKYPILOT_NODE_RANK", "NODE_RANK")
 MASTER_ADDR = ("PET_MASTER_ADDR", "SKYPILOT_NODE_IPS", "MASTER_ADDR")
@@ -51,6 +51,9 @@ def layout(launch: LaunchConfig | None) -> Layout:
     Raises:
         ConfigError: The options do not fit the hostfile or the environment.
     """
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        advice = "run it once on each node without torchrun, and on several set launch.nodes and launch.node_rank"
+        raise _problem("launcher", f"torchrun has started this command, but rlhf starts the ranks itself; {advice}")
     tasks = _copies_started_by_srun()
     if tasks > 1 and (launch is None or launch.nodes == "auto"):
         advice = "run it without srun: rlhf starts the ranks on all nodes itself"

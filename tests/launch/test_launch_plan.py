@@ -94,6 +94,7 @@ SKYPILOT = {"SKYPILOT_NUM_NODES": "2", "SKYPILOT_NODE_RANK": "0", "SKYPILOT_NODE
         ({}, {"nodes": 3, "node_rank": 2}, Layout("local", [4, 4, 4], node=2)),
         ({}, {"nodes": 3}, r"node_rank: is not set; .* 3 nodes .* 0 to 2 .*PET_NODE_RANK"),
         ({}, {"nodes": 3, "node_rank": 3}, r"node_rank: is 3; .* 3 nodes"),
+        ({"TORCHELASTIC_RUN_ID": "none", "GROUP_RANK": "1", "GROUP_WORLD_SIZE": "2"}, {}, "launcher: torchrun "),
         ({"PET_NNODES": "1:4"}, {}, r"nodes: PET_NNODES is '1:4'; allowed: "),
     ],
 )
