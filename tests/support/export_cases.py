@@ -12,6 +12,7 @@ import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from urllib.parse import parse_qs
 
 import torch
 from PIL import Image
@@ -230,6 +231,7 @@ class Hub:
     Attributes:
         private: The visibility of each repository.
         files: The contents of each repository.
+        titles: Of the commit that has written a file, by its repository and path.
         tokens: The authorization headers that it has received.
     """
 
@@ -237,6 +239,7 @@ class Hub:
         self.url = ""
         self.private = {}
         self.files = {}
+        self.titles = {}
         self.tokens = set()
         self.rejects_commits = False
 
@@ -257,14 +260,22 @@ class Hub:
         if path.endswith("/preupload/main"):
             files = json.loads(body)["files"]
             return 200, {"files": [{"path": f["path"], "uploadMode": "regular", "shouldIgnore": False} for f in files]}
+        if path.endswith("/paths-info/main"):
+            return 200, [self._path_info(name, place) for place in parse_qs(body.decode())["paths"]]
         if path.endswith("/commit/main"):
             if self.rejects_commits:
                 return 400, {"error": "no space left"}
             files = [line["value"] for line in map(json.loads, body.splitlines()) if line["key"] == "file"]
             self.files[name] |= {file["path"]: base64.b64decode(file["content"]) for file in files}
+            title = json.loads(body.splitlines()[0])["value"]["summary"]
+            self.titles |= {(name, file["path"]): title for file in files}
             return 200, {"commitUrl": f"{self.url}/{name}/commit/abc", "commitOid": "abc"}
         return 200, {
             "id": name,
             "private": self.private[name],
             "siblings": [{"rfilename": f} for f in self.files[name]],
         }
+
+    def _path_info(self, name, place):
+        commit = {"id": "abc", "title": self.titles.get((name, place), "Add"), "date": "2026-01-01T00:00:00.000Z"}
+        return {"type": "file", "path": place, "size": 0, "oid": "abc", "lastCommit": commit}

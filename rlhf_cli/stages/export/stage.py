@@ -106,9 +106,8 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
         present = _files_in(output)
         if others := [name for name in present if name not in record["files"]]:
             display.say(f"not uploaded, because the export did not write them: {', '.join(others)}")
-        uploaded = hub.upload(
-            output, [name for name in present if name in record["files"]], settings.push_to_hub, settings.private
-        )
+        own = [name for name in present if name in record["files"]]
+        uploaded = hub.upload(output, own, settings.push_to_hub, settings.private, digests)
         rows.append(("uploaded to", f"{uploaded['repository']} ({'private' if uploaded['private'] else 'public'})"))
     display.table("rlhf export", rows)
     for warning in record["warnings"]:

@@ -434,17 +434,24 @@ def test_an_export_from_before_projectors_is_reused(tmp_path, seeing, llama):
     assert not (out / "gguf.old1").exists()
 
 
-def test_a_stale_projector_in_the_repository_is_rejected(tmp_path, trained, seeing, llama, hub):
-    hub.private["me/tuned"] = True
+def test_a_repository_holds_the_gguf_files_of_one_model(tmp_path, trained, llama, hub):
+    options = {"verify": "never", "push_to_hub": "me/tuned"}
+    run(tmp_path / "small", trained, llama, quantization="q4_k_m", **options)
+    run(tmp_path / "large", trained, llama, quantization="q8_0", **options)
+    before = dict(hub.files["me/tuned"])
+    assert {"sft-Q4_K_M.gguf", "sft-Q8_0.gguf"} <= before.keys()
+    retrained = write_policy(tmp_path / "sft", dtype=torch.bfloat16)  # other weights under the same name
+    with pytest.raises(ConfigError, match=r"has sft-Q4_K_M\.gguf, which"):
+        run(tmp_path / "later", retrained, llama, **options)
+    with pytest.raises(ConfigError, match=r"has sft-Q4_K_M\.gguf, sft-Q8_0\.gguf, which"):
+        run(tmp_path / "merged", retrained, push_to_hub="me/tuned")
+    assert hub.files["me/tuned"] == before
     hub.files["me/tuned"] = {"mmproj-old-F16.gguf": b""}
     with pytest.raises(ConfigError, match="mmproj-old"):
-        run(tmp_path / "out", trained, llama, verify="never", push_to_hub="me/tuned")
-    with pytest.raises(ConfigError, match="mmproj-old"):
-        run(tmp_path / "seeing_out", seeing, llama, verify="never", push_to_hub="me/tuned")
-    (projector,) = tmp_path.glob("seeing_out/gguf/mmproj-*-F16.gguf")
-    hub.files["me/tuned"] = {projector.name.replace("F16", "F32"): b""}
-    run(tmp_path / "seeing_out", seeing, llama, verify="never", push_to_hub="me/tuned")
-    assert projector.name in hub.files["me/tuned"]
+        run(tmp_path / "later", retrained, llama, **options)
+    hub.files["me/tuned"] = {"sft-Q8_0.gguf": b"old"}
+    run(tmp_path / "later", retrained, llama, **options)
+    assert hub.files["me/tuned"]["sft-Q8_0.gguf"].startswith(b"GGUF")
 
 
 def test_an_existing_repository_must_be_private_and_free_of_other_weights(tmp_path, trained, hub):
