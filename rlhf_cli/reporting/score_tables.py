@@ -1,10 +1,11 @@
-"""The summary.json of `rlhf score` as tables and a chart, for the terminal and for `rlhf report`."""
+"""The summary.json of `rlhf score`, and the accuracy table, for the terminal and for `rlhf report`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from rlhf_cli.data.subsets import without_common_folder
 from rlhf_cli.reporting.plots import Chart, Curve, Point
 from rlhf_cli.reporting.tables import Cell, Table
 
@@ -20,7 +21,8 @@ Summary = Mapping[str, Any]
 
 
 def score_tables(summary: Summary) -> list[Table]:
-    tables = [_accuracy_table(caption, summary[name]) for name, caption in CAPTIONS.items() if name in summary]
+    tables = benchmark_tables(summary)
+    tables += [_accuracy_table(caption, summary[name]) for name, caption in CAPTIONS.items() if name in summary]
     for name, results in summary.get("benchmarks", {}).items():
         rows = [[subset, f"{100 * value:.2f}"] for subset, value in results.items()]
         tables.append(Table(f"{name} by its own rules", ["part (of the rows given)", "score in %"], rows))
@@ -30,6 +32,42 @@ def score_tables(summary: Summary) -> list[Table]:
         tables += [_probe_table(f"the source {name}", own["results"]) for name, own in probes["by_source"].items()]
         tables.append(_probe_table("the total reward", probes["total"]["results"]))
     return tables
+
+
+def benchmark_tables(results: Summary) -> list[Table]:
+    """The accuracy table of summary.json or evaluation.json, if it has one."""
+    if not (entries := results.get("accuracy_table")):
+        return []
+    names = list(dict.fromkeys(entry["benchmark"] for entry in entries if entry["benchmark"] is not None))
+    benchmarks = dict(zip(names, without_common_folder(names), strict=True))
+    paths = list(dict.fromkeys(entry["policy"] for entry in entries if entry["policy"] is not None))
+    policies = dict(zip(paths, without_common_folder(paths), strict=True))
+    columns: dict[str, list[Cell]] = {"benchmark": [benchmarks.get(entry["benchmark"], "all") for entry in entries]}
+    if len({entry["policy"] for entry in entries}) > 1:
+        columns["policy"] = [policies.get(entry["policy"]) for entry in entries]
+    num_labels = len(columns)
+    columns["problems\n× samples"] = [
+        f"{entry['num_problems']:,} × {entry['samples_per_problem']}" for entry in entries
+    ]
+    for name in sorted({name for entry in entries for name in entry["metrics"]}, key=_metric_order):
+        columns[name] = [_metric_cell(entry, name) for entry in entries]
+    if any(entry["num_unscored"] for entry in entries):
+        columns["unscored"] = [f"{entry['num_unscored']:,}" for entry in entries]
+    caption = "Correct responses in % (95% interval over problems)"
+    return [Table(caption, list(columns), list(zip(*columns.values(), strict=True)), num_labels)]
+
+
+def _metric_order(name: str) -> tuple[bool, int]:
+    """The accuracy, each pass@k, and then the majority vote."""
+    return name.startswith("maj"), int(name.partition("@")[2] or 0)
+
+
+def _metric_cell(entry: Summary, name: str) -> Cell:
+    """A metric, with the number of its problems if some are skipped."""
+    if not (found := entry["metrics"].get(name)):
+        return None
+    cell = _percent(found["mean"], found["low"], found["high"])
+    return cell if found["num_prompts"] == entry["num_problems"] else f"{cell} of {found['num_prompts']:,}"
 
 
 def score_remarks(summary: Summary) -> Iterator[str]:

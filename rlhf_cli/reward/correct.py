@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from rlhf_cli.options.schema.reward import PASSES_ABOVE, RewardSourceConfig
-from rlhf_cli.reward.shaping import Scores, Tier, deciding_sources
+from rlhf_cli.options.schema.verifiers import deciding_sources, possible_stand_ins
+from rlhf_cli.reward.shaping import Scores, Tier
 
 Verdict = bool | None  # None: the row has no verifier, or that gave no result
 
@@ -52,16 +53,6 @@ class Verifiers(NamedTuple):
         return weighted if len(weighted) == 1 and self.stand_ins[weighted[0]] else []
 
 
-def possible_stand_ins(sources: Sequence[RewardSourceConfig]) -> list[bool]:
-    """True for the sources that can be a row's only weighted one, and whose higher values mean a better response."""
-    weighted = deciding_sources(sources)
-    on_all_rows = {i for i, source in enumerate(sources) if weighted[i] and not source.where}
-    return [
-        weighted[i] and on_all_rows <= {i} and source.verifier is None and source.weight >= 0 and source.mode != "rank"
-        for i, source in enumerate(sources)
-    ]
-
-
 def find_verifiers(
     sources: Sequence[RewardSourceConfig], values: Iterable[Iterable[float | None]], passes_above: float | None = None
 ) -> Verifiers | None:
@@ -83,8 +74,13 @@ def find_verifiers(
 
 
 def _is_pass_fail(values: Iterable[float | None]) -> bool:
-    seen = {value for value in values if value is not None and not math.isnan(value)}
-    return seen <= {0, 1} or seen <= {-1, 1}
+    seen = set()
+    for value in values:
+        if value is not None and not math.isnan(value):
+            seen.add(value)
+        if not (seen <= {0, 1} or seen <= {-1, 1}):
+            return False
+    return bool(seen)
 
 
 def verdicts_of(

@@ -11,9 +11,9 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.options.schema.reward import source_names
+from rlhf_cli.options.schema.verifiers import deciding_sources
 from rlhf_cli.options.schema.where import conditions, describe_value, describe_where
 from rlhf_cli.reward.columns import all_columns
-from rlhf_cli.reward.shaping import deciding_sources
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import applies, is_equal, matches, may_skip_rows, values_in
 

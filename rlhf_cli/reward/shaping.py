@@ -17,7 +17,8 @@ from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import group_minimum
-from rlhf_cli.options.schema.reward import RewardSourceConfig, ScorePlan
+from rlhf_cli.options.schema.reward import ScorePlan
+from rlhf_cli.options.schema.verifiers import deciding_sources
 from rlhf_cli.reward.rules import matched_rules, rule_names
 from rlhf_cli.reward.where import matches
 
@@ -348,12 +349,6 @@ def weighted_sum(
         total += source.weight * (values if is_needed else values.nan_to_num(0.0))
     needed = list(compress(by_source.values(), deciding_sources(plan.sources)))
     return total.masked_fill(torch.stack(needed).isnan().all(0), math.nan) if needed else total
-
-
-def deciding_sources(sources: Sequence[RewardSourceConfig]) -> list[bool]:
-    """True for the sources of which a response needs at least one to have a reward."""
-    has_weights = any(source.weight for source in sources)
-    return [bool(source.weight) if has_weights else not source.held_out_only for source in sources]
 
 
 def discarding_rules(plan: ScorePlan, response: Response) -> list[str]:

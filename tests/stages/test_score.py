@@ -17,7 +17,6 @@ from rlhf_cli.data.rows import RankedRow
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, ScoreConfig, SourceConfig
-from rlhf_cli.options.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.stages import score
@@ -151,7 +150,7 @@ def test_the_error_of_the_accuracy_counts_prompts():
     lines = [
         pair | {"prompt": prompt, "chosen_score": score} for prompt, score in zip("pqrs", (1, 1, 1, -1), strict=True)
     ]
-    metrics = summarise(lines * 9, ScoreSummaryConfig())
+    metrics = summarise(lines * 9)
     assert (metrics["accuracy"], metrics["accuracy_stderr"]) == pytest.approx((0.75, math.sqrt(0.75 * 0.25 / 4)))
 
 
@@ -159,13 +158,13 @@ def test_the_error_of_the_accuracy_counts_prompts():
 def test_the_error_counts_rows_with_an_empty_prompt_or_only_one(prompt, count):
     pair = {"prompt": prompt, "chosen": "a", "rejected": "b", "rejected_score": 0.0}
     lines = [pair | {"chosen_score": (-1.0) ** number} for number in range(count)]
-    assert summarise(lines, ScoreSummaryConfig())["accuracy_stderr"] == pytest.approx(0.5 / math.sqrt(count))
+    assert summarise(lines)["accuracy_stderr"] == pytest.approx(0.5 / math.sqrt(count))
     assert make_summary(lines, {"rm": 1.0})["pairs"][0]["num_prompts"] == (1 if prompt else count)
 
 
 def test_accuracy_by_hand() -> None:
     texts = {"chosen": "a", "rejected": "b", "responses": []}
-    metrics_of = lambda lines: summarise([texts | line for line in lines], ScoreSummaryConfig())
+    metrics_of = lambda lines: summarise([texts | line for line in lines])
     scored = [(3.0, 1.0), (0.0, 2.0), (1.0, 1.0)]
     paired = metrics_of([{"chosen_score": a, "rejected_score": b, "score_margin": a - b} for a, b in scored])
     # right: 1, 0 and a tie, which counts half: mean 1/2, std sqrt(1/6), over sqrt(3)
@@ -185,14 +184,14 @@ def test_accuracy_by_hand() -> None:
 def test_samples_give_pass_at_k_and_rankings(run_on_ranks: Any, tmp_path: Path) -> None:
     """Rankings that rm and dpo read by the name of the run."""
     found = {"p": ["one", "three", "one", "two"], "q": ["one", "two"], "r": ["alone"]}
-    answers = [{"prompt": prompt, "response": text, "policy": "x"} for prompt in found for text in found[prompt]]
+    answers = [{"prompt": prompt, "response": text} for prompt in found for text in found[prompt]]
     answers += [{"prompt": TALK[:3], "response": text} for text in ("yes", "no")]
     files = write_rows(tmp_path / "answers.jsonl", answers), write_rows(tmp_path / "a.jsonl", [{"text": "no prompt"}])
-    more = {"score__pass_at_k": "[1,2,5]", "score__passes_above": 3, "score__comparisons": "true"}
+    more = {"score__pass_at_k": "[1,2,5]", "score__passes_above": 12, "score__comparisons": "true"}
     run_dir = tmp_path / "run"
     run_on_ranks(1, RUN, run_dir=str(run_dir), overrides=words(f"[{files[0]},{files[1]}]", LENGTH, **more))
     metrics = read_manifest(run_dir)["metrics"]
-    # longer than 3: 1 of 4, 0 of 2, 1 of 1, 0 of 2; of two drawn: 1 - C(3,2)/C(4,2) = 1/2, 0, 0
+    # longer than 3, whatever the weight: 1 of 4, 0 of 2, 1 of 1, 0 of 2; of two drawn: 1 - C(3,2)/C(4,2) = 1/2, 0, 0
     assert (metrics["tasks"], metrics["texts"], metrics["comparisons"]) == (4, 10, 2)
     assert metrics["pass@1"] == pytest.approx((1 / 4 + 0 + 1 + 0) / 4)
     assert metrics["pass@2"] == pytest.approx((1 / 2 + 0 + 0) / 3)

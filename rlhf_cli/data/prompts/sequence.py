@@ -21,6 +21,7 @@ class Prompt(NamedTuple):
     response continues; text: the raw text, or the dialogue without a template; columns: the further columns of the row;
     source: where it stands; row_number: of the row among those that were read, which identifies the problem.
     draw: tells apart the times that training takes a row, at each of which an environment may make up another task.
+    entry: the index of its file among those of data.path, followed by those of data.eval_path.
 
     A dialogue that lost its start (data.overlong=truncate) has all its messages here, and the tokens that are left.
     """
@@ -32,6 +33,7 @@ class Prompt(NamedTuple):
     source: str
     row_number: int = 0
     draw: int = 0
+    entry: int = 0
 
     @property
     def images(self) -> Images:

@@ -55,10 +55,10 @@ class StoredPrompts:
         row, token_ids = self._reader.read(self.index[row_number])
         token_ids = self._token_ids.setdefault(row_number, token_ids)
         columns = self._columns.setdefault(row_number, row.columns)
-        if isinstance(row, rows.TextRow):
-            prompt = Prompt(token_ids, None, row.text, columns, row.source, row_number)
-        else:
-            prompt = Prompt(token_ids, row.messages, rows.plain_prompt(row.messages), columns, row.source, row_number)
+        messages = None if isinstance(row, rows.TextRow) else row.messages
+        text = row.text if isinstance(row, rows.TextRow) else rows.plain_prompt(row.messages)
+        entry = int(self.index["source"][row_number])
+        prompt = Prompt(token_ids, messages, text, columns, row.source, row_number, entry=entry)
         self._last = prompt
         return prompt
 

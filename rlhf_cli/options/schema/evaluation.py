@@ -10,6 +10,8 @@ from rlhf_cli.options.schema.environment import EnvironmentConfig
 from rlhf_cli.options.schema.model import FAST_PATHS_HELP
 from rlhf_cli.options.schema.options import Options, distinct, opt, section, unread
 from rlhf_cli.options.schema.reward import (
+    PASSES_ABOVE,
+    PASSES_ABOVE_HELP,
     RewardConfig,
     RuleConfig,
     check_headers,
@@ -23,6 +25,19 @@ from rlhf_cli.options.schema.reward import (
 class ResponsesConfig(Options):
     samples_per_prompt: int = opt(1, "responses per prompt", ge=1)
     seed: int = opt(0, "sampling seed", ge=0)
+
+
+@dataclass
+class AccuracyConfig(Options):
+    pass_at_k: list[int] = opt(
+        [], "report pass@k for these k; [] = under a verifier, for the number of samples (arXiv 2107.03374)", ge=1
+    )
+    passes_above: float = opt(PASSES_ABOVE, PASSES_ABOVE_HELP)
+
+    @property
+    def threshold(self) -> float | None:
+        """`passes_above` if the user has asked for verdicts, which then need no pass/fail source."""
+        return self.passes_above if self.pass_at_k or self.passes_above != PASSES_ABOVE else None
 
 
 @dataclass
@@ -68,13 +83,11 @@ class JudgeConfig(Options):
 
 
 @dataclass
-class EvaluationConfig(ResponsesConfig):
+class EvaluationConfig(AccuracyConfig, ResponsesConfig):
     policies: list[str] = opt(
         [], "runs, sweeps, model directories or Hub ids; the first is the baseline", names="model"
     )
     checkpoints: bool = opt(False, "also evaluate the stored checkpoints of each training run after the first policy")
-    pass_at_k: list[int] = opt([], "pass@k for these k (arXiv 2107.03374)", ge=1)
-    passes_above: float = opt(0.5, "for pass_at_k, a response is correct if its reward is above this")
     judge: JudgeConfig = section(JudgeConfig, "an LLM judge that compares each policy with the first")
 
     def check(self) -> Iterator[Problem]:
@@ -90,8 +103,6 @@ class EvaluationConfig(ResponsesConfig):
             yield Problem(
                 "pass_at_k", f"{max(too_many)} is more than evaluate.samples_per_prompt = {most}; raise that option"
             )
-        if not self.pass_at_k:
-            yield from unread(self, ("passes_above",), "evaluate.pass_at_k")
 
 
 @dataclass

@@ -60,6 +60,11 @@ def find_answer(response: str, reference: Answer) -> Answer:
     return Answer() if is_option and ARTICLE.search(last) else answer
 
 
+def has_mark(response: str) -> bool:
+    """Whether a response marks some text as its answer, as a box does."""
+    return bool(_marked(_plain(response), read_values))
+
+
 def without_echo(answer: Answer, prompt: str, reference: Answer) -> Answer:
     """Drop the arithmetic that is copied from the prompt: "2 + 3" equals 5, but does not answer "What is 2 + 3?"."""
     expected = as_number(reference.values[0].text) if len(reference.values) == 1 else None

@@ -8,9 +8,9 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from pathlib import Path
 
 from rlhf_cli.common.children import signals_blocked
@@ -18,7 +18,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import reference_columns, reference_text
-from rlhf_cli.reward.math.answers import find_answer, read_reference, without_echo
+from rlhf_cli.reward.math.answers import find_answer, has_mark, read_reference, without_echo
 from rlhf_cli.reward.math.compare import compare_directly, in_asked_scale
 from rlhf_cli.reward.math.values import Answer, Value
 from rlhf_cli.reward.reasoning import split_reasoning
@@ -27,6 +27,8 @@ from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, desc
 PROCESS = Path(__file__).with_name("process.py")
 TOLERANCE = Path(__file__).with_name("tolerance.py")
 SEVERAL_VALUES = re.compile(r",(?!\d{3}\b)|[(\[{][^()\[\]{}]*,|\\(?:pm|cup|[lg]eq?|neq?)|[<>≤≥]")  # in one expression
+
+Compare = Callable[[Value, Value], tuple[str, str]]
 
 
 class MathSource:
@@ -49,13 +51,7 @@ class MathSource:
             reference = self._reference(text, index)
             prompt = text.plain_prompt
             answer = without_echo(find_answer(text.final_answer, reference), prompt, reference)
-            verdict, detail = ("different" if reference.values else "unparsed"), ""
-            for expected, given in _pairs(reference, answer):
-                verdict, detail = compare(in_asked_scale(expected, given, prompt), given)
-                if verdict != "equal":
-                    break
-            if answer.text == reference.text:
-                verdict = "equal"
+            verdict, detail = _grade(reference, answer, prompt, compare)
             if verdict != "equal" and (not answer.text or len(answer.values) != len(reference.values)):
                 self.stats.counts["no_answer"] += 1
             if verdict == "error" and any(self._ask(each.text, each.text)[0] == "error" for each in reference.values):
@@ -64,6 +60,20 @@ class MathSource:
             rewards.append(math.nan if verdict == "ungradable" else float(verdict == "equal"))
             progress(1)
         return rewards
+
+    def stated_answer(self, text: ScoredText, is_right: bool) -> Answer | None:
+        """The answer that `score` has graded. Words without a value or a mark are no answer, unless they are right."""
+        reference = self._reference(text, 0)
+        answer = without_echo(find_answer(text.final_answer, reference), text.plain_prompt, reference)
+        return answer if is_right or answer.values or (answer.text and has_mark(text.final_answer)) else None
+
+    def are_equal(self, first: Answer, second: Answer) -> bool:
+        """Whether the second answer would be right if the first were the reference."""
+        return _grade(first, second, "", self._recent_comparisons)[0] == "equal"
+
+    @cached_property
+    def _recent_comparisons(self) -> Compare:
+        return lru_cache(maxsize=4096)(self._compare)
 
     def _reference(self, text: ScoredText, index: int) -> Answer:
         given = reference_text(text, index, self.column, self.name)
@@ -129,6 +139,18 @@ class MathSource:
                 text=True,
                 env=env,
             )
+
+
+def _grade(reference: Answer, answer: Answer, prompt: str, compare: Compare) -> tuple[str, str]:
+    """The result of `MathSource._compare` for whole answers."""
+    if answer.text == reference.text:
+        return "equal", ""
+    verdict, detail = ("different" if reference.values else "unparsed"), ""
+    for expected, given in _pairs(reference, answer):
+        verdict, detail = compare(in_asked_scale(expected, given, prompt), given)
+        if verdict != "equal":
+            break
+    return verdict, detail
 
 
 def _pairs(reference: Answer, answer: Answer) -> list[tuple[Value, Value]]:

@@ -14,10 +14,8 @@ import numpy as np
 
 from rlhf_cli.common.stats.intervals import fraction_estimate
 from rlhf_cli.data.parse.benchmarks import NUM_STYLES, RM_BENCH
+from rlhf_cli.data.subsets import MAX_SUBSETS, NO_SUBSET, SUBSET_COLUMNS
 
-SUBSET_COLUMNS = ("subset", "category", "domain", "data_source")
-MAX_SUBSETS = 100  # a column with more values identifies rows
-NO_SUBSET = "(none)"
 # The pairs of RM-Bench (arXiv 2410.16184), as a mask of chosen style by rejected style. In a hard pair the chosen
 # response has the plainer style.
 STYLES = {

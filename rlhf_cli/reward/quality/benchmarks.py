@@ -12,7 +12,8 @@ from statistics import fmean
 import numpy as np
 
 from rlhf_cli.data.parse.benchmarks import JUDGE_BENCH, LLM_BAR, NUM_STYLES, REWARD_BENCH, RM_BENCH
-from rlhf_cli.reward.quality.accuracy import NO_SUBSET, STYLES, ScoredComparison
+from rlhf_cli.data.subsets import NO_SUBSET
+from rlhf_cli.reward.quality.accuracy import STYLES, ScoredComparison
 
 OVERALL = "overall"
 Rows = Sequence[ScoredComparison]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,11 @@ from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import distinct_n
-from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
+from rlhf_cli.ops.ranking import ranking_accuracy
 from rlhf_cli.options.schema import EvaluateConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.score_tables import benchmark_tables
 from rlhf_cli.reporting.tables import ACCURACY, GAIN, JUDGE, REWARD, SIDE_BY_SIDE, comparison, in_parts, short_names
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
@@ -101,15 +101,6 @@ def metrics_of(
             theirs = candidate.values(f"{REWARD}/{name}")
             by_prompt = zip(theirs, rewards, ~np.isnan(theirs + rewards), strict=True)
             add(f"{ACCURACY}/{name}", [ranking_accuracy(own[known], -total[known]) for own, total, known in by_prompt])
-    if candidate.scores is not None:
-        totals = candidate.scores.total.view(-1, settings.samples_per_prompt)
-        correct = (totals > settings.passes_above).sum(1).tolist()
-        num_scored = (~totals.isnan()).sum(1).tolist()
-        for k in settings.pass_at_k:
-            add(
-                f"pass@{k}",
-                [pass_at_k(n, c, k) if n >= k else math.nan for n, c in zip(num_scored, correct, strict=True)],
-            )
     if candidate.kl is not None:
         add("kl", candidate.kl)
     add("length", [sample.num_sampled for sample in samples])
@@ -148,6 +139,8 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
     table = comparison(evaluation, title)
     for part in in_parts(table, display.console.width) if len(candidates) > SIDE_BY_SIDE else [table]:
         display.grid(part)
+    for accuracy in benchmark_tables(evaluation):
+        display.grid(accuracy)
     if asked := evaluation.get(JUDGE):
         display.say("judge: " + ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in asked.items()))
     if position := evaluation.get(POSITION):

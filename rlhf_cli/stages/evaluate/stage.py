@@ -32,10 +32,11 @@ from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox
-from rlhf_cli.errors import DataError
+from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.options.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
 from rlhf_cli.options.schema.source_types import GRADING
+from rlhf_cli.options.schema.verifiers import check_verifier
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import JUDGE
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
@@ -62,6 +63,7 @@ from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.stages.evaluate.grades import add_accuracy, grade_responses, with_grades
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
 from rlhf_cli.stages.evaluate.shown import model_inputs
 from rlhf_cli.store.policies import with_checkpoints
@@ -118,8 +120,10 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     except StopRequested:
         return run.interrupted("a part of it")
     evaluation = summarise(config, candidates) | judged
+    grades = from_main(lambda: grade_responses(config, candidates, sources))
+    add_accuracy(evaluation, grades, config.evaluate.pass_at_k)
     if run.display is not None:  # on rank 0
-        rows = to_rows(config, candidates)
+        rows = with_grades(to_rows(config, candidates), grades, candidates[0])
         write_rows(run_dir / RESPONSES, with_kept_images(rows, run_dir))
         write_json(run_dir / OUTPUT, evaluation)
         run.display.stop()
@@ -178,6 +182,8 @@ def _check_coverage(config: EvaluateConfig, questions: Questions) -> dict[str, R
 
 def check_rewards(config: EvaluateConfig, questions: Questions) -> Rewards:
     """Check that the sources can score these prompts. Returns them without their weights."""
+    if problems := list(check_verifier(config.evaluate, config.reward.sources, "evaluate")):  # with an environment's
+        raise ConfigError(problems)
     rewards = open_rewards(config.reward, device=None)
     rewards.expect_data(questions.info, questions.has_images)
     rewards.check_prompts([], questions.prompts, config.environment.is_enabled)

@@ -14,8 +14,8 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.ops.ranking import pairwise_accuracy, win_rate
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.options.schema.reward import source_names
+from rlhf_cli.options.schema.verifiers import deciding_sources
 from rlhf_cli.reporting.tables import JUDGE, REWARD
-from rlhf_cli.reward.shaping import deciding_sources
 from rlhf_cli.reward.where import applies
 from rlhf_cli.stages.evaluate.candidate import Candidate
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.common.files import check_space, sync, write_rows
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.read.sources import Source
@@ -22,7 +21,7 @@ from rlhf_cli.options.schema.source_types import GRADING, regraded_types
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.stages.score.rows import OUTPUT, SCORE_KEYS, scorable_rows, score_line
+from rlhf_cli.stages.score.rows import SCORE_KEYS, scorable_rows, score_line
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.partial import Progress, source_keys
 from rlhf_cli.training.run.session import Run
@@ -47,7 +46,7 @@ def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "
 
 
 def discard_outdated_parts(run: Run[ScoreConfig], sources: list[Source], parts: Path, whole_groups: bool) -> None:
-    """Remove the stored parts that are corrupt, or whose rows are now parsed differently."""
+    """Remove the stored parts that are corrupt, lack the sources' values, or have rows that now parse differently."""
     outdated = set(parts.glob("part_*.jsonl"))
     if not outdated:
         return
@@ -59,7 +58,9 @@ def discard_outdated_parts(run: Run[ScoreConfig], sources: list[Source], parts: 
         lines = [score_line(row, texts, [0.0] * len(texts), {}) for row, texts in part]
         expected = [_without_scores(line) for line in with_kept_images(lines, run.run_dir)]
         with suppress(ValueError, AttributeError):
-            if [_without_scores(json.loads(line)) for line in path.read_bytes().splitlines()] == expected:
+            stored = [json.loads(line) for line in path.read_bytes().splitlines()]
+            can_be_graded = all("by_source" in line for line in stored if "score" in line)
+            if can_be_graded and list(map(_without_scores, stored)) == expected:
                 outdated.remove(path)
     if outdated:
         notify("stale_file", f"{len(outdated)} stored parts no longer match the parsed rows; rescoring them")
@@ -99,7 +100,7 @@ def score_parts(
             lines, end = [], 0
             for row, texts in part:
                 start, end = end, end + len(texts)
-                apart = {name: found[start:end] for name, found in by_source.items() if len(by_source) > 1}
+                apart = {name: found[start:end] for name, found in by_source.items()}
                 lines.append(score_line(row, texts, values[start:end], apart))
             if is_mine:
                 write_rows(path, with_kept_images(lines, run.run_dir))
@@ -120,15 +121,3 @@ def in_parts(
         last_prompt = texts[0].prompt
     if part:
         yield part
-
-
-def join_parts(run_dir: Path, parts: Path) -> None:
-    """All parts in order as one file, which appears when it is complete."""
-    files = sorted(parts.glob("part_*.jsonl"))
-    check_space(run_dir, sum(file.stat().st_size for file in files), OUTPUT)
-    aside = run_dir / f".{OUTPUT}.tmp"
-    with aside.open("wb") as joined:
-        for file in files:
-            joined.write(file.read_bytes())
-    sync(aside)
-    os.replace(aside, run_dir / OUTPUT)

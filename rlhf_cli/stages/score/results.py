@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from array import array
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,9 +14,9 @@ import numpy as np
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stats.means import accuracy_of
 from rlhf_cli.data.prepare.held_out import has_few_prompts
-from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
-from rlhf_cli.options.schema.stages.inference import ScoreSummaryConfig
+from rlhf_cli.ops.ranking import ranking_accuracy
 from rlhf_cli.reward.problems import ProblemKeys
+from rlhf_cli.reward.quality.accuracy_table import AccuracyTable
 from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
 
 
@@ -25,23 +25,31 @@ def read_lines(run_dir: Path) -> Iterator[dict[str, Any]]:
         yield from map(json.loads, lines)
 
 
-def summarise(
-    lines: Iterable[dict[str, Any]], settings: ScoreSummaryConfig, needs: Sequence[tuple[str, ...]] = ()
-) -> dict[str, float]:
-    """Compute the metrics of the lines of scores.jsonl in one pass, keeping only their numbers in memory.
-
-    For pass@k, the rows of one problem (see `problem_key`) are the samples of one task.
-    """
+def summarise(lines: Iterable[dict[str, Any]]) -> dict[str, float]:
+    """Compute the metrics of the lines of scores.jsonl in one pass, keeping only their numbers in memory."""
     stats = _ScoreStats()
-    passes = _PassCounts(settings, ProblemKeys(needs))
     for line in lines:
         stats.add(line)
-        if settings.pass_at_k:
-            passes.add(line)
-    metrics = stats.metrics()
-    if settings.pass_at_k:
-        metrics |= passes.metrics()
-    return {name: float(value) for name, value in metrics.items()}
+    return {name: float(value) for name, value in stats.metrics().items()}
+
+
+def pass_metrics(table: AccuracyTable, ks: Sequence[int]) -> dict[str, float]:
+    """pass@k and the majority vote over all benchmarks, for the manifest. Several policies have their names after them.
+
+    The accuracy is `pass@1`, since `accuracy` is that of pairs.
+    """
+    totals = table.totals()
+    metrics = {}
+    for entry in totals:
+        suffix = f"/{entry['policy']}" if len(totals) > 1 else ""
+        for name, estimate in entry["metrics"].items():
+            metrics[("pass@1" if name == "accuracy" else name) + suffix] = estimate["mean"]
+    num_problems = sum(entry["num_problems"] for entry in totals)
+    for name in (f"pass@{k}" for k in ks):
+        num_skipped = num_problems - sum(entry["metrics"].get(name, {}).get("num_prompts", 0) for entry in totals)
+        if num_skipped or not num_problems:
+            notify("skipped_rows", f"{name}: {num_skipped} of {num_problems} problems have too few scores")
+    return metrics
 
 
 class _ScoreStats:
@@ -91,35 +99,4 @@ class _ScoreStats:
         metrics |= accuracy_of(self._accuracies, units).metrics("accuracy")
         if self._margins:
             metrics["mean_margin"] = float(np.mean(self._margins))
-        return metrics
-
-
-class _PassCounts:
-    """Counts the scored samples of each task, and how many of them pass."""
-
-    def __init__(self, settings: ScoreSummaryConfig, problem_of: ProblemKeys):
-        self._settings = settings
-        self._problem_of = problem_of
-        self._num_samples: Counter[bytes] = Counter()
-        self._num_passed: Counter[bytes] = Counter()
-
-    def add(self, line: dict[str, Any]) -> None:
-        if line.get("score") is None or "prompt" not in line:
-            return
-        task = self._problem_of(line)
-        self._num_samples[task] += 1
-        if line["score"] > self._settings.passes_above:
-            self._num_passed[task] += 1
-
-    def metrics(self) -> dict[str, float]:
-        """Average pass@k over the tasks with at least k samples, and report how many tasks have fewer."""
-        num_tasks = len(self._num_samples)
-        metrics: dict[str, float] = {"tasks": num_tasks}
-        for k in self._settings.pass_at_k:
-            rates = [pass_at_k(n, self._num_passed[task], k) for task, n in self._num_samples.items() if n >= k]
-            if rates:
-                metrics[f"pass@{k}"] = float(np.mean(rates))
-            num_skipped = num_tasks - len(rates)
-            if num_skipped or not num_tasks:
-                notify("skipped_rows", f"pass@{k}: {num_skipped} of {num_tasks} problems have too few scores")
         return metrics

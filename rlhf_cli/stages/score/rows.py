@@ -56,6 +56,13 @@ def total(info: list[dict[str, Any]], count: str) -> int:
 
 def scorable_rows(data: SourceConfig, sources: Sequence[Source] = ()) -> Iterator[tuple[ParsedRow, list[ScoredText]]]:
     """Each row that is kept, in file order, with its texts. `sources` count the rows; by default, new ones do."""
+    return ((row, texts) for _, row, texts in located_rows(data, sources))
+
+
+def located_rows(
+    data: SourceConfig, sources: Sequence[Source] = ()
+) -> Iterator[tuple[Source, ParsedRow, list[ScoredText]]]:
+    """As `scorable_rows`, with the source of each row."""
     for source, row in parsed_rows(data, list(sources) or open_sources(data, data.path)):
         try:
             texts = row_texts(replace(row, columns=restored_columns(row.columns)))
@@ -64,7 +71,7 @@ def scorable_rows(data: SourceConfig, sources: Sequence[Source] = ()) -> Iterato
             continue
         source.stats.kept += 1
         source.stats.sequences += len(texts)
-        yield row, texts
+        yield source, row, texts
 
 
 def diverging_rows(data: SourceConfig) -> set[int]:
@@ -131,7 +138,7 @@ def _last_response(messages: tuple[Message, ...], num_context: int, row: ParsedR
 def score_line(
     row: ParsedRow, texts: list[ScoredText], scores: list[Any], by_source: dict[str, list[Any]]
 ) -> dict[str, Any]:
-    """A row as scores.jsonl has it. scores: of its texts; by_source: the same by each of several sources, or {}."""
+    """A row as scores.jsonl has it. scores: of its texts; by_source: the same by each source, or {}."""
     line: dict[str, Any] = {"source": row.source}
     prompt = texts[0].prompt
     if not isinstance(prompt, str):

@@ -18,7 +18,7 @@ from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.notices import fail_result, kept_with, notify
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.distributed.process import StopRequested
-from rlhf_cli.distributed.ranks import broadcast_object, from_main
+from rlhf_cli.distributed.ranks import broadcast_object, from_main, long_work
 from rlhf_cli.options.schema import ScoreConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
@@ -27,18 +27,20 @@ from rlhf_cli.reward.distributed import total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, first_texts, try_sources
 from rlhf_cli.reward.function.source import check_functions
 from rlhf_cli.reward.model.checks import check_model_inputs
+from rlhf_cli.reward.quality.accuracy_table import ACCURACY_TABLE
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.stages.score.comparisons import write_comparisons
+from rlhf_cli.stages.score.grades import join_parts
 from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
 from rlhf_cli.stages.score.parts import (
     PART_BATCHES,
     discard_outdated_parts,
     in_parts,
-    join_parts,
     made_from,
     score_parts,
 )
+from rlhf_cli.stages.score.pass_rates import PROBLEMS, SOMETIMES_SOLVED
 from rlhf_cli.stages.score.probing import (
     PROBES_FILE,
     check_probes,
@@ -47,7 +49,7 @@ from rlhf_cli.stages.score.probing import (
     score_probes,
     summarize_probes,
 )
-from rlhf_cli.stages.score.results import read_lines, summarise
+from rlhf_cli.stages.score.results import pass_metrics, read_lines, summarise
 from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, survey_rows, total, training_texts
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
 from rlhf_cli.store.layout import COMPARISONS
@@ -103,10 +105,16 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     rewards.stats.pop("", None)  # unscored texts are null in the lines
     stats |= {f"probes/{name}": value for name, value in rewards.take_metrics().items()}
     summary: dict[str, Any] = {}
+    passes: dict[str, float] = {}
+    with long_work():  # comparing the answers may take long
+        if ranks.is_main:
+            table, rates = join_parts(config, rewards, run_dir, parts)
+            passes = rates.write(config.data, run_dir) | pass_metrics(table, config.score.pass_at_k)
+            if entries := table.entries():
+                summary[ACCURACY_TABLE] = entries
 
     def write() -> dict[str, float]:
-        join_parts(run_dir, parts)
-        metrics = summarise(read_lines(run_dir), config.score, rewards.needs) | stats | {"seconds": round(seconds, 3)}
+        metrics = summarise(read_lines(run_dir)) | passes | stats | {"seconds": round(seconds, 3)}
         assert metrics["rows"] == num_rows, f"{metrics['rows']:g} lines for {num_rows} rows"
         weights = {s.name: settings.weight for s, settings in zip(rewards.sources, config.reward.sources, strict=True)}
         summary.update(make_summary(read_lines(run_dir), weights, rewards.needs))
@@ -125,8 +133,10 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     kind, path = ("comparisons", COMPARISONS) if config.score.comparisons else ("scores", OUTPUT)
     metrics = run.finish_rows(kind, path, write)
     if run.display is not None:
-        for table in score_tables(summary):
-            run.display.grid(table)
+        for shown_table in score_tables(summary):
+            run.display.grid(shown_table)
+        if passes:
+            run.say(f"problems with their pass rates: {run_dir / PROBLEMS}, {run_dir / SOMETIMES_SOLVED}")
         for remark in (*score_remarks(summary), *judge_remarks(summary)):
             run.say(remark)
     return metrics

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 
 from rlhf_cli.data.parse.benchmarks import BENCHMARK
-from rlhf_cli.data.parse.fields import as_text
+from rlhf_cli.data.subsets import SUBSET_COLUMNS, label_in
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.reward.judge.position import CONSISTENCY, FIRST_POSITION
 from rlhf_cli.reward.problems import ProblemKeys
-from rlhf_cli.reward.quality.accuracy import SUBSET_COLUMNS, ScoredComparison, measure_accuracy
+from rlhf_cli.reward.quality.accuracy import ScoredComparison, measure_accuracy
 from rlhf_cli.reward.quality.benchmarks import OVERALL, benchmark_results
 from rlhf_cli.reward.quality.best_of_n import best_of_n_curve
 from rlhf_cli.reward.rewards import STATS
@@ -55,7 +55,7 @@ def make_summary(
 
 def _comparison(line: Line, prompt: int) -> ScoredComparison:
     responses, scores, ranks = scored_responses(line)
-    labels = {name: text for name in (*SUBSET_COLUMNS, "id") if (text := (as_text(line.get(name)) or "").strip())}
+    labels = {name: text for name in (*SUBSET_COLUMNS, "id") if (text := label_in(line, name))}
     lengths = np.array([_length(response) for response in responses], float)
     return ScoredComparison(
         prompt, np.array(scores, float), np.array(ranks), lengths, labels, str(line.get(BENCHMARK) or "")

@@ -8,6 +8,7 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.data import PromptSourceConfig, SourceConfig
 from rlhf_cli.options.schema.environment import EnvironmentConfig
 from rlhf_cli.options.schema.evaluation import (
+    AccuracyConfig,
     AnnotationConfig,
     EvaluationConfig,
     EvaluationRewardConfig,
@@ -21,19 +22,16 @@ from rlhf_cli.options.schema.sections import LaunchConfig, ProgressConfig
 from rlhf_cli.options.schema.stages.base import ContextModel, StageConfig
 from rlhf_cli.options.schema.stages.info import INPUT_OPTIONS, ModelInput, StageInfo
 from rlhf_cli.options.schema.stages.rl import check_engine
+from rlhf_cli.options.schema.verifiers import check_verifier
 
 
 @dataclass
-class ScoreSummaryConfig(Options):
+class ScoreSummaryConfig(AccuracyConfig):
     comparisons: bool = opt(
         False,
         "also write comparisons.jsonl, with each prompt's responses ranked by score; rm and dpo then accept the run"
         " directory as data.path",
     )
-    pass_at_k: list[int] = opt(
-        [], "report pass@k for these k; rows with the same prompt are samples of one task (arXiv 2107.03374)", ge=1
-    )
-    passes_above: float = opt(0.5, "pass_at_k: a response counts as correct if its score is above this threshold")
     probes: bool = opt(
         False,
         "also score changed responses (repeated, cut off, emptied, padded, swapped) and report how often the reward"
@@ -44,8 +42,6 @@ class ScoreSummaryConfig(Options):
     def check(self) -> Iterator[Problem]:
         if not self.probes:
             yield from unread(self, ("probe_rows",), "score.probes")
-        if not self.pass_at_k:
-            yield from unread(self, ("passes_above",), "score.pass_at_k")
 
 
 @dataclass
@@ -62,6 +58,7 @@ class ScoreConfig(StageConfig, Options):
     def check(self) -> Iterator[Problem]:
         if self.data.format == "prompts":
             yield Problem("data.format", "prompts has no response to score; use text2text, paired, ranked or text_only")
+        yield from check_verifier(self.score, self.reward.sources, "score")
 
 
 @dataclass
@@ -130,6 +127,7 @@ class EvaluateConfig(StageConfig, Options):
 
     def check(self) -> Iterator[Problem]:
         yield from check_engine(self)
+        yield from check_verifier(self.evaluate, self.reward.sources, "evaluate")
         if self.reward.sources or self.environment.may_have_reward:
             return
         yield from unread(self.reward, ("rules", "missing_eos", "overlong_tokens"), "reward.sources", "reward.")
