@@ -24,14 +24,16 @@ def label_in(columns: Columns, name: str) -> str:
     return (as_text(columns.get(name)) or "").strip()
 
 
-def dividing_column(rows: Iterable[Columns], names: Sequence[str] = SUBSET_COLUMNS) -> str | None:
-    """The first of these columns that has several values, and at most `MAX_SUBSETS`."""
+def dividing_column(
+    rows: Iterable[Columns], names: Sequence[str] = SUBSET_COLUMNS, most: int = MAX_SUBSETS
+) -> str | None:
+    """The first of these columns that has several values, and at most `most`."""
     labels: dict[str, set[str]] = {name: set() for name in names}
     for columns in rows:
         for name, seen in labels.items():
-            if len(seen) <= MAX_SUBSETS:
+            if len(seen) <= most:
                 seen.add(label_in(columns, name))
-    return next((name for name, seen in labels.items() if 1 < len(seen) <= MAX_SUBSETS), None)
+    return next((name for name, seen in labels.items() if 1 < len(seen) <= most), None)
 
 
 class Benchmarks:

@@ -91,6 +91,19 @@ def test_every_file_is_evaluated_in_proportion():
     assert pick_prompts(data, EvalConfig(num_prompts=9, pick="first"))[0] == prompts[:9]
 
 
+@pytest.mark.parametrize(
+    ("column", "names"), [("category", ["a/x", "a/y"]), ("benchmark", ["x", "y"]), ("data_source", ["a/x", "a/y"])]
+)
+def test_the_benchmarks_of_one_file_are_evaluated_in_proportion(column, names):
+    prompts = [Prompt(np.zeros(1), None, "", {column: "a/x" if row < 6 else "a/y"}, "", row) for row in range(9)]
+    data = PreparedPrompts([], prompts, [], "", eval_paths=["all.jsonl"] * 9)
+    picked, subsets = pick_prompts(data, EvalConfig(num_prompts=3))
+    assert [prompt.row_number for prompt in picked] == [0, 1, 6]
+    assert subsets == {column: [names[0], *names]}
+    picked, _ = pick_prompts(data, EvalConfig(num_prompts=3, pick="proportional"))  # as a stored run has it
+    assert [prompt.row_number for prompt in picked] == [0, 1, 6 if column == "data_source" else 2]
+
+
 def test_a_subset_counts_the_prompts_that_its_reward_is_the_mean_of():
     metrics = subset_metrics({"file": ["a", "a", "a", "b"]}, {"reward": [1.0, None, None, 0.0]})
     assert (metrics["eval_by_file/a/reward"], metrics["eval_by_file/a/num_prompts"]) == (1, 1)

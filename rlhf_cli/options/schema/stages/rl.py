@@ -106,10 +106,11 @@ class RlTrainConfig(ParallelConfig):
 class EvalConfig(TaxConfig):
     num_prompts: int = opt(64, "number of held-out prompts per evaluation", ge=1)
     samples_per_prompt: int = opt(1, "responses to each held-out prompt; standard errors are over the prompts", ge=1)
-    pick: Literal["proportional", "first"] = opt(
-        "proportional",
-        "the prompts to use if more are held out; proportional: the first ones of each file, data_source and"
-        " reward source's `where`, in proportion to its size; first: the first ones of all",
+    pick: Literal["benchmarks", "proportional", "first"] = opt(
+        "benchmarks",
+        "the prompts to use if more are held out; benchmarks: the first ones of each file, value of a subset column"
+        " and reward source's `where`, in proportion to its size; proportional: the same, with data_source as the only"
+        " subset column; first: the first ones of all",
         before="first",
     )
     select_by: str | None = opt(

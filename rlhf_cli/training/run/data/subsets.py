@@ -1,4 +1,4 @@
-"""The subsets of the held-out prompts, by data file and by `data_source`: who is evaluated, and the results of each."""
+"""The subsets of the held-out prompts, by data file and by subset column: who is evaluated, and the results of each."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from collections.abc import Hashable, Mapping, Sequence
 
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
+from rlhf_cli.data.subsets import BENCHMARK_COLUMN, SUBSET_COLUMNS, dividing_column, label_in, without_common_folder
 from rlhf_cli.options.schema.reward import RewardSourceConfig, file_names
 from rlhf_cli.options.schema.stages.rl import EvalConfig
 from rlhf_cli.reward.where import matches
 
+FILE = "file"
 DATA_SOURCE = "data_source"
-MAX_SUBSETS = 32  # a column with more values identifies rows rather than datasets
+MAX_CURVES = 32  # of one kind; a column with more values leaves too few prompts for each
 
-Subsets = dict[str, list[str]]  # for "file" and "data_source", the name of each prompt's subset
+Subsets = dict[str, list[str]]  # for `FILE` or a column, the name of each prompt's subset
 
 
 def pick_prompts(
@@ -23,18 +25,25 @@ def pick_prompts(
     """Choose the prompts of all evaluations, in the order of the data. Subsets are given only if there are several."""
     held_out = prompts.eval or []
     names = file_names(prompts.eval_paths)
-    sources = (prompt.columns.get(DATA_SOURCE) for prompt in held_out)
-    subsets = {
-        "file": [names[path] for path in prompts.eval_paths],
-        DATA_SOURCE: ["none" if source is None else str(source) for source in sources],
-    }
-    subsets = {kind: labels for kind, labels in subsets.items() if 1 < len(set(labels)) <= MAX_SUBSETS}
+    subsets = {FILE: [names[path] for path in prompts.eval_paths], DATA_SOURCE: _labels(held_out, DATA_SOURCE)}
+    rows = (prompt.columns for prompt in held_out)
+    if column := dividing_column(rows, (BENCHMARK_COLUMN, *SUBSET_COLUMNS), MAX_CURVES):
+        subsets[column] = _labels(held_out, column)
+    subsets = {kind: labels for kind, labels in subsets.items() if 1 < len(set(labels)) <= MAX_CURVES}
+    strata = [
+        labels for kind, labels in subsets.items() if settings.pick == "benchmarks" or kind in (FILE, DATA_SOURCE)
+    ]
     tasks = [[matches(each.where, prompt.columns) for prompt in held_out] for each in reward_sources if each.where]
     order = list(range(len(held_out)))
-    if (subsets or tasks) and settings.pick == "proportional":
-        order = _interleaved(list(zip(*subsets.values(), *tasks, strict=True)))
+    if (strata or tasks) and settings.pick != "first":
+        order = _interleaved(list(zip(*strata, *tasks, strict=True)))
     picked = sorted(order[: settings.num_prompts])
     return [held_out[i] for i in picked], {kind: [labels[i] for i in picked] for kind, labels in subsets.items()}
+
+
+def _labels(prompts: Sequence[Prompt], column: str) -> list[str]:
+    labels = [label_in(prompt.columns, column) or "none" for prompt in prompts]
+    return without_common_folder(labels) if column == BENCHMARK_COLUMN else labels
 
 
 def _interleaved(labels: Sequence[Hashable]) -> list[int]:
@@ -49,7 +58,7 @@ def _interleaved(labels: Sequence[Hashable]) -> list[int]:
 
 
 def subset_metrics(subsets: Subsets, values: Mapping[str, Sequence[float | None]]) -> dict[str, float]:
-    """eval_by_file/NAME/MEASURE and eval_by_data_source/NAME/MEASURE, with each subset's number of scored prompts."""
+    """eval_by_file/NAME/MEASURE and eval_by_COLUMN/NAME/MEASURE, with each subset's number of scored prompts."""
     metrics: dict[str, float] = {}
     for kind, labels in subsets.items():
         indices = defaultdict(list)
