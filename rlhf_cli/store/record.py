@@ -79,6 +79,7 @@ class Manifest(TypedDict, total=False):
     output: Mapping[str, Any] | None  # kind, task, format, and a path within the run
     output_files: Stamps
     metrics: dict[str, Any]
+    has_summed_passes: bool  # its pass@k is that of a weighted sum, not of the verifier
     alarms: list[dict[str, Any]]
     failure: str | None  # why the result of a finished run is unusable, until the user accepts it
     selection: Mapping[str, Any] | None

@@ -96,11 +96,22 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
         manifest["conventions"] = manifest.get("conventions", {}) | {"has_untyped_cells": True}
     if _started_before(manifest, "0.11.0") and manifest.get("stage") == "distill":
         manifest["conventions"] = manifest.get("conventions", {}) | {"shares_template": True}
+    if _written_before(manifest, "0.11.0") and _has_summed_passes(_stored_config(run_dir)):
+        manifest["has_summed_passes"] = True
     if manifest.get("template") == "none" and (sources := _entries(manifest["data"])):
         manifest["template_options"] = _with_conversations(manifest.get("template_options") or {}, sources)
     if _started_before(manifest, "0.5.0") and manifest.get("stage") == "rm":
         manifest["labels"] = manifest.get("labels") or _labels(manifest, run_dir)
     return manifest
+
+
+def _has_summed_passes(config: Any) -> bool:
+    """Return whether a run reports pass@k, and its total reward can differ from the verifier's verdict."""
+    sources = _entries(option_in(config, "reward.sources"))
+    is_plain = all(source.get("weight", 1) == 1 and not source.get("partial_credit") for source in sources)
+    is_requested = option_in(config, "score.pass_at_k") or option_in(config, "evaluate.pass_at_k")
+    is_sum = len(sources) + bool(option_in(config, "environment.factory")) > 1
+    return bool(is_requested) and (is_sum or not is_plain)
 
 
 def _conventions(manifest: Mapping[str, Any]) -> Values:
