@@ -16,6 +16,7 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.data.shown_tokens import shown_tokens
+from rlhf_cli.data.subsets import prompt_benchmarks, with_benchmark
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.environment.dry_run import try_episode
@@ -91,6 +92,7 @@ def join_responses(config: GenerateConfig, questions: Questions, folder: Path, r
     total = len(questions.prompts) * per_prompt
     sums = Counter[str]()
     episodes = []
+    benchmarks = prompt_benchmarks(questions.prompts, questions.info)
 
     def rows() -> Iterator[Row]:
         for number, sample in enumerate(stream_samples(folder, questions.prompts, per_prompt)):
@@ -99,7 +101,7 @@ def join_responses(config: GenerateConfig, questions: Questions, folder: Path, r
                 episodes.append(sample)
             text = scored_response(sample, questions.format)
             row = response_columns(text, sample, str(config.model.path), number % per_prompt)
-            yield from with_kept_images([row], run_dir)
+            yield from with_kept_images([with_benchmark(row, benchmarks[number // per_prompt])], run_dir)
 
     write_rows(run_dir / OUTPUT, rows())
     warn_of_unshared_tasks(episodes)

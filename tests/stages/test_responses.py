@@ -125,7 +125,7 @@ def test_what_stands_in_a_row_and_who_reads_it(place: Path, whole: Path, tmp_pat
     first, second, third, *others = rows(whole / "responses.jsonl")
     assert first | {"response": "", "ending": "", "num_tokens": 0} == {
         "prompt": "a?", "response": "", "policy": str(place / "a"), "sample": 0, "ending": "", "num_tokens": 0,
-        "prompt_row": 0,
+        "prompt_row": 0, "benchmark": str(place / "talks.jsonl"),
         "id": 7, "data_sample": "x",
     }  # fmt: skip
     assert (second["sample"], second["response"] != first["response"]) == (1, True)

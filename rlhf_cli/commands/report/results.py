@@ -136,7 +136,8 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
     ]
     tables += [table._replace(caption=with_scale(table.caption, [run])) for run in runs if (table := run.comparison)]
     for run in runs:
-        tables += [table._replace(caption=f"{run.name}: {table.caption}") for table in score_tables(run.score_summary)]
+        own = [*run.accuracy_tables, *score_tables(run.score_summary)]
+        tables += [table._replace(caption=f"{run.name}: {table.caption}") for table in own]
     return [table for table in tables if table.rows]
 
 

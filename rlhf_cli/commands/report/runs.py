@@ -29,7 +29,14 @@ from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.options.schema.stages.info import Panel
 from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files, numbered_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
-from rlhf_cli.reporting.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
+from rlhf_cli.reporting.score_tables import (
+    SUMMARY,
+    benchmark_tables,
+    best_of_n_charts,
+    judge_remarks,
+    score_remarks,
+    score_tables,
+)
 from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import is_run
@@ -69,6 +76,7 @@ class RunRecord(RunMetrics):
     case_images: Sequence[list[str]] = ()
     score_summary: Row = field(default_factory=dict)
     requested: Row = field(default_factory=dict)
+    accuracy_tables: Sequence[Table] = ()  # of an evaluate run
 
     @cached_property
     def settings(self) -> Row:
@@ -319,6 +327,7 @@ def read_run(path: Path, name: str) -> RunRecord:
     if manifest.get("status") != "complete":
         failures = attempt(lambda: read_failures(path), [], path / "logs", problems)
     of_rank = f"rank {failures[0].rank}: {message(str(failures[0].message), MESSAGE_CHARS)}" if failures else ""
+    compared = content(path / "evaluation.json", lambda e: comparison(e, f"{name}: policies compared"), None)
     return RunRecord(
         name=name,
         stage=str(manifest.get("stage") or config.get("stage") or "unknown"),
@@ -331,7 +340,8 @@ def read_run(path: Path, name: str) -> RunRecord:
         samples=[(step, read_samples(file, path, problems)) for step, file in ends],
         evaluation=content(evaluation, lambda found: found, {}) if evaluation else {},
         answers={policy: _by_prompt(rows, path) for policy, rows in answers.items()},
-        comparison=content(path / "evaluation.json", lambda e: comparison(e, f"{name}: policies compared"), None),
+        comparison=compared,
+        accuracy_tables=content(path / "evaluation.json", benchmark_tables, []) if compared else [],
         opinion=of_raters,
         case_images=case_images,
         score_summary=content(path / SUMMARY, _checked_summary, {}),
