@@ -219,12 +219,18 @@ class TokenizedRow(TextRow):
 
 @dataclass(frozen=True)
 class DialogueRow(_Located):
-    """A dialogue. num_context: so many leading messages are prompt only, also where the assistant speaks in them."""
+    """A dialogue.
+
+    Attributes:
+        num_context: So many leading messages are prompt only, also where the assistant speaks in them.
+        is_cut: In a training row: the last message was sampled up to a length limit, and has no end.
+    """
 
     messages: tuple[Message, ...]
     source: str = ""
     columns: Mapping[str, Any] = field(default_factory=dict)
     num_context: int = 0
+    is_cut: bool = field(default=False, repr=False)
 
 
 @dataclass(frozen=True)

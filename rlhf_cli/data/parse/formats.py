@@ -7,7 +7,16 @@ from functools import lru_cache
 from typing import Any
 
 from rlhf_cli.data import rows
-from rlhf_cli.data.parse.fields import ALIASES, THINKING, Fields, are_ranked, find_column, input_column, is_hh
+from rlhf_cli.data.parse import samples
+from rlhf_cli.data.parse.fields import (
+    ALIASES,
+    THINKING,
+    Fields,
+    are_ranked,
+    find_column,
+    input_column,
+    is_hh,
+)
 from rlhf_cli.data.parse.messages import is_conversation, is_message, parse_flag, template_inputs
 from rlhf_cli.data.parse.row_format import render_row
 from rlhf_cli.data.parse.transcripts import has_lmflow_marks
@@ -17,6 +26,7 @@ from rlhf_cli.errors import DataError
 
 BESIDE_A_LABEL = "sample"  # a text where a label stands beside it; elsewhere a column of that name may be anything
 RARE_NAMES = {"prompt_messages", "chosen_messages", "rejected_messages", "context_messages"}  # omitted in messages
+UNFINISHED = "unfinished response"
 KTO_TAG = "kto_tag"  # LLaMA-Factory's name for whether a response is desirable
 FIELD_OF = {column: name for name, columns in reversed(ALIASES.items()) for column in columns} | {"input": "input"}
 FIELD_OF |= {name: name for name in (TOOLS, TEMPLATE_ARGUMENTS, KTO_TAG)}
@@ -195,11 +205,9 @@ def to_training(row: rows.ParsedRow) -> rows.TrainingRow:
         case rows.TextRow():
             return row
         case rows.DialogueRow():
-            return _training_dialogue(row.messages, row.num_context, row)
-        case rows.PairRow():
-            return answer_row(row, row.chosen)
-        case rows.RankedRow():
-            return answer_row(row, row.responses[row.ranks.index(min(row.ranks))])
+            return _training_dialogue(row.messages, row.num_context, row, samples.unfinished_ending(row.columns))
+        case rows.PairRow() | rows.RankedRow():
+            return answer_row(row, *_best_answer(row))
         case rows.LabelledRow():
             raise DataError(
                 f"{row.source}: the row has a text and a label; choose what to train on:"
@@ -212,8 +220,20 @@ def to_training(row: rows.ParsedRow) -> rows.TrainingRow:
             )
 
 
-def skip_reason(row: rows.ParsedRow) -> str | None:
-    """Why SFT skips a row: a KTO file marks its response as undesirable."""
+def skip_reason(row: rows.ParsedRow, is_as_given: bool = False) -> str | None:
+    """Why SFT skips a row: its response is unfinished or incorrect, or a KTO file marks it as undesirable.
+
+    Args:
+        is_as_given: The user has asked for all responses. That does not apply to those that a verifier has judged.
+    """
+    if isinstance(row, rows.PairRow | rows.RankedRow):
+        return UNFINISHED if _best_answer(row)[1] else None
+    if is_as_given and not samples.has_verdict(row.columns):
+        return None
+    if samples.unfinished_ending(row.columns):
+        return UNFINISHED
+    if reason := samples.failed_verdict(row.columns):
+        return reason
     column = _verdict_column(row)
     if column is None or parse_flag(row.columns[column]):
         return None
@@ -303,19 +323,40 @@ def _doubt_about_response(row: rows.DialogueRow) -> str | None:
     return None
 
 
-def answer_row(row: rows.PairRow | rows.RankedRow, answer: Answer) -> rows.TrainingRow:
+def answer_rows(row: rows.PairRow | rows.RankedRow) -> tuple[rows.TrainingRow, ...]:
+    """The `answer_row` of the chosen and the rejected side, or of each response of a ranking."""
+    return tuple(answer_row(row, answer, ending) for answer, ending in _ended_answers(row))
+
+
+def _ended_answers(row: rows.PairRow | rows.RankedRow) -> list[tuple[Answer, str | None]]:
+    answers = (row.chosen, row.rejected) if isinstance(row, rows.PairRow) else row.responses
+    return list(zip(answers, samples.unfinished_endings(row.columns, len(answers)), strict=True))
+
+
+def _best_answer(row: rows.PairRow | rows.RankedRow) -> tuple[Answer, str | None]:
+    """The first answer of the best rank, a finished one if there is any, and its `unfinished_ending`."""
+    ranks = (0, 1) if isinstance(row, rows.PairRow) else row.ranks
+    best = [answer for answer, rank in zip(_ended_answers(row), ranks, strict=True) if rank == min(ranks)]
+    return next((answer for answer in best if answer[1] is None), best[0])
+
+
+def answer_row(row: rows.PairRow | rows.RankedRow, answer: Answer, ending: str | None = None) -> rows.TrainingRow:
     """One answer of a comparison as supervised training has it: raw text, or a dialogue of prompt and answer."""
     if row.prompt is None:
         assert isinstance(answer, str)
         return rows.TextRow(answer, row.source, row.columns)
     messages = (Message("assistant", answer),) if isinstance(answer, str) else answer
-    return _training_dialogue(row.prompt + messages, len(row.prompt), row)
+    return _training_dialogue(row.prompt + messages, len(row.prompt), row, ending)
 
 
-def _training_dialogue(messages: tuple[Message, ...], num_context: int, row: rows.ParsedRow) -> rows.DialogueRow:
+def _training_dialogue(
+    messages: tuple[Message, ...], num_context: int, row: rows.ParsedRow, ending: str | None
+) -> rows.DialogueRow:
     """Without what follows the assistant's last word: there is nothing to learn from a question left open."""
     end = max((i + 1 for i, m in enumerate(messages) if m.role == "assistant"), default=0)
-    return rows.DialogueRow(messages[:end], row.source, row.columns, min(num_context, end))
+    # An episode also ends at the limit if the result of a complete tool call does not fit.
+    is_cut = ending == samples.CUT and end > 0 and not messages[end - 1].tool_calls
+    return rows.DialogueRow(messages[:end], row.source, row.columns, min(num_context, end), is_cut)
 
 
 def has_columns(values: Mapping[str, Any], name: str) -> bool:
@@ -338,6 +379,10 @@ def has_columns(values: Mapping[str, Any], name: str) -> bool:
 def other_columns(row: rows.Row, format: str, parsed: rows.ParsedRow) -> list[str]:
     """The columns of a row that are no part of what was read."""
     read = {None if format == "conversation" else input_column(row.values), _verdict_column(parsed)}
+    if samples.is_sample(parsed.columns) or samples.unfinished_ending(parsed.columns):
+        read |= {samples.ENDING, samples.CORRECT if samples.has_verdict(parsed.columns) else None}
+    if isinstance(parsed, rows.PairRow | rows.RankedRow) and any(ending for _, ending in _ended_answers(parsed)):
+        read.add(samples.ENDINGS)
     if isinstance(parsed, rows.DialogueRow | rows.RankedRow | rows.PromptRow) or getattr(parsed, "prompt", None):
         tools, arguments = template_inputs(parsed.columns, row.source)
         read |= {TEMPLATE_ARGUMENTS, THINKING}

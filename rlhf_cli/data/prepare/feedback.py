@@ -17,7 +17,7 @@ import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.images import ImageTokens
-from rlhf_cli.data.parse.formats import KTO_TAG, answer_row, describe_formats, to_training
+from rlhf_cli.data.parse.formats import KTO_TAG, answer_rows, describe_formats, to_training
 from rlhf_cli.data.parse.messages import FLAGS
 from rlhf_cli.data.prepare.comparisons import (
     CACHE_VERSION,
@@ -37,7 +37,7 @@ from rlhf_cli.data.prepare.text import load_tokens, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG, make_encoder
-from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, TrainingRow, is_blank, row_digest
+from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, is_blank, row_digest
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import FeedbackDataConfig
 
@@ -163,10 +163,8 @@ def _split_examples(data: FeedbackDataConfig, sources: Sequence[Source], encode:
 
 def _examples(data: FeedbackDataConfig, sources: Sequence[Source], encode: Encode | None = None) -> Iterator[Example]:
     def to_example(source: Source, row: ParsedRow) -> Example | str:
-        texts: tuple[TrainingRow, ...]
         if isinstance(row, PairRow) and row.prompt is not None:
-            texts = answer_row(row, row.chosen), answer_row(row, row.rejected)
-            example = Example(source, texts, (DESIRABLE, UNDESIRABLE), line=row.line)
+            example = Example(source, answer_rows(row), (DESIRABLE, UNDESIRABLE), line=row.line)
         elif isinstance(row, DialogueRow):
             label = DESIRABLE if _is_desirable(data, source, row) else UNDESIRABLE
             example = Example(source, (_last_turn(row),), (label,), line=row.line)

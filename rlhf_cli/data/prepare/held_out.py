@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
 
+from rlhf_cli.data.parse.samples import is_sample
 from rlhf_cli.data.prepare.examples import Example, eval_count
 from rlhf_cli.data.prepare.parallel import Encode, only_parsing
-from rlhf_cli.data.rows import DialogueRow, row_digest, split_response
+from rlhf_cli.data.read.sources import Source, read_files
+from rlhf_cli.data.rows import DialogueRow, Row, row_digest, split_response
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
 from rlhf_cli.options.schema import LearningSourceConfig
 from rlhf_cli.options.schema.options import Unset
@@ -90,6 +92,7 @@ def held_out_per_entry(
     percentage: float,
     seed: int = 0,
     choose: Callable[[np.ndarray], set[int]] | None = None,
+    of_samples: Container[int] = (),
 ) -> np.ndarray:
     """Return a mask (N,) of the rows to evaluate on, in which every entry of `data.path` has its part.
 
@@ -99,12 +102,15 @@ def held_out_per_entry(
     Args:
         keys, entries: The prompt and the entry of each row, (N,).
         choose: From the positions of an entry's rows to the indices among them to hold out; None = whole prompts.
+        of_samples: The entries whose prompts are never divided, however few and large they are, unless there is one.
     """
     resolved = percentage_for(percentage, len(keys), len(np.unique(keys)))
 
     def whole_prompts(rows: np.ndarray) -> set[int]:
         own = keys[rows].tolist()
         chosen = set() if has_few_prompts(own) else held_out_prompts(own, percentage, seed, resolved)
+        if not chosen and resolved and int(entries[rows[0]]) in of_samples and len(set(own)) > 1:
+            chosen = held_out_prompts(own, percentage, seed, resolved) or {own[-1]}
         indices = {index for index, key in enumerate(own) if key in chosen}
         return indices or held_out_prompts(range(len(own)), percentage, seed, resolved)
 
@@ -127,18 +133,31 @@ def split_mixture(
     encode: Encode | None = None,
     seed: int = 0,
     choose: Callable[[np.ndarray], set[int]] | None = None,
+    sources: Sequence[Source] = (),
 ) -> Iterator[Example]:
-    """Yield the examples of `read`. For a mixture or `auto`, read them twice, and split with `held_out_per_entry`."""
-    if not (data.samples_rows or (data.splits_each_path and data.splits_rows)):
+    """Yield the examples of `read`. For a mixture, `auto` or samples, read them twice and use `held_out_per_entry`.
+
+    Args:
+        sources: Those of `read`, if they may hold several samples of a problem in rows of their own.
+    """
+    with_samples = filter(_has_samples, sources) if data.splits_rows else ()
+    of_samples = {source.number if data.splits_each_path else 0 for source in with_samples}
+    if not (data.samples_rows or (data.splits_each_path and data.splits_rows) or of_samples):
         yield from read(encode)
         return
     parsed = read(only_parsing(encode))
     found = np.array([(_shared_key(example), example.source.number) for example in parsed], np.uint64).reshape(-1, 2)
     entries = found[:, 1] if data.splits_each_path else np.zeros_like(found[:, 1])
-    sides = held_out_per_entry(found[:, 0], entries, data.validation_split_percentage, seed, choose)
+    sides = held_out_per_entry(found[:, 0], entries, data.validation_split_percentage, seed, choose, of_samples)
     for example, is_held_out in zip(read(encode), sides.tolist(), strict=True):
         example.held_out = is_held_out
         yield example
+
+
+def _has_samples(source: Source) -> bool:
+    files = read_files(source.detached(lambda text, subject: None), {})
+    first = next((row for rows in files for row in rows if isinstance(row, Row)), None)
+    return first is not None and is_sample(first.values)
 
 
 def _shared_key(example: Example) -> int:

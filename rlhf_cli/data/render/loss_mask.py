@@ -17,6 +17,7 @@ from rlhf_cli.data.render.turns import (
     CHANGED_TEXT,
     INSERTED_REASONING,
     Turn,
+    cut_turn,
     prompt_text,
     render_turn,
     rendered_prompt,
@@ -72,6 +73,7 @@ def training_segments(
     num_context: int = 0,
     train_all: bool = False,
     is_token_boundary: BoundaryCheck | None = None,
+    is_cut: bool = False,
 ) -> Rendered:
     """Render the sequences that train each response of a conversation exactly once.
 
@@ -80,6 +82,7 @@ def training_segments(
         train_all: Train the context too, except for messages whose loss flag is off.
         is_token_boundary: A response that does not start and end between two tokens gets a sequence of its own, since
             cutting it out would change the tokens of later prompts.
+        is_cut: The last message has no end; see `cut_turn`.
 
     Raises:
         TemplateRefusal: The template cannot render the conversation, or would drop a part of it.
@@ -96,7 +99,8 @@ def training_segments(
     while remaining:
         *earlier, last = remaining
         try:
-            turn = conversation.turn(last)
+            is_unended = is_cut and last == len(messages) - 1
+            turn = cut_turn(renderer, messages, tools) if is_unended else conversation.turn(last)
         except TemplateRefusal:
             if not sequences or any(message.role == "user" for message in messages[:last]):
                 raise

@@ -134,7 +134,10 @@ def tokenize_rows(
         if isinstance(found, RowError):
             results.append(found)
             continue
-        tokens = [_with_ends(encoder, template, row, purpose, each, next(encoded)) for each in found.sequences]
+        cut = found.sequences[-1] if _ends_cut(row, found) else None
+        tokens = [
+            _with_ends(encoder, template, row, purpose, each, next(encoded), each is cut) for each in found.sequences
+        ]
         try:
             if expander is not None and isinstance(row, DialogueRow) and images_in(row.messages):
                 results.append(_with_images(encoder, expander, row, found, tokens, purpose))
@@ -145,8 +148,19 @@ def tokenize_rows(
     return results
 
 
+def _ends_cut(row: TrainingRow, rendered: Rendered) -> bool:
+    """Whether the last sequence trains a response that has no end. Those of a reward model end at the scored token."""
+    return isinstance(row, DialogueRow) and row.is_cut and rendered.ends[-1:] == (len(row.messages),)
+
+
 def _with_ends(
-    encoder: Encoder, template: Template, row: TrainingRow, purpose: Purpose, sequence: list[Segment], parts: list[Part]
+    encoder: Encoder,
+    template: Template,
+    row: TrainingRow,
+    purpose: Purpose,
+    sequence: list[Segment],
+    parts: list[Part],
+    is_cut: bool,
 ) -> Tokens:
     """Join the tokens of a sequence's segments, with the special tokens that the purpose adds at both ends."""
     is_conversation = isinstance(row, DialogueRow)
@@ -159,7 +173,7 @@ def _with_ends(
         parts = [(before, False), *parts, (after, True)]
         return _join(encoder, parts, bos=False, eos=not any(len(ids) for ids, _ in parts))  # a model needs one token
     has_end = purpose in ("sft", "dpo") and _ends_turn(encoder, template, sequence[-1].text, parts[-1][0])
-    needs_eos = purpose != "prompt" and not has_end
+    needs_eos = purpose != "prompt" and not (has_end or is_cut)
     needs_bos = template.add_special_tokens or bool(template.bos_text) or not is_conversation
     return _join(encoder, parts, bos=needs_bos, eos=needs_eos)
 
@@ -244,7 +258,9 @@ def row_sequences(
             return Rendered([[Segment(text, True)]], tuple(notes))
         if purpose in ("reward", *PUBLISHED):
             return scored_segments(renderer, row.messages, tools, row.num_context)
-        found = training_segments(renderer, row.messages, tools, row.num_context, loss_on == "all", is_token_boundary)
+        found = training_segments(
+            renderer, row.messages, tools, row.num_context, loss_on == "all", is_token_boundary, row.is_cut
+        )
     except TemplateRefusal as error:
         raise RowError(row.source, "rejected by the chat template", str(error)) from error
     if purpose == "dpo" and len(found.sequences) > 1:

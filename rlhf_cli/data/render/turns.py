@@ -120,6 +120,22 @@ def render_turn(renderer: Renderer, messages: Sequence[Message], tools: Tools) -
     return turn._replace(prompt=given)
 
 
+def cut_turn(renderer: Renderer, messages: Sequence[Message], tools: Tools) -> Turn:
+    """The last of `messages`, a response without an end, as it was sampled after its prompt. Raises TemplateRefusal."""
+    *history, response = messages
+    block = renderer.reasoning_block
+    before, after = response.written or ("", "")
+    text = before + response.content + after
+    if response.reasoning:
+        text = block.opening + response.reasoning + (block.closing + text if text else "")
+    frame = render_turn(renderer, [*history, Message("assistant", ANSWER)], tools)
+    # A stored response lacks the template's space before it, and repeats an opening mark that the prompt ends with.
+    lead = frame.response.partition(ANSWER)[0]
+    if text.startswith(block.opening.strip()):
+        text = _after_opening(frame.prompt, block, text)
+    return Turn(frame.prompt, lead + text if lead.isspace() and not text[:1].isspace() else text)
+
+
 def scored_text(renderer: Renderer, messages: Sequence[Message], tools: Tools) -> str:
     """The whole conversation, with the last response's reasoning in a form that the template renders, if it has one.
 
@@ -127,6 +143,8 @@ def scored_text(renderer: Renderer, messages: Sequence[Message], tools: Tools) -
     """
     *history, response = join_prefills(messages)
     thought = split_thought(renderer, response)
+    if thought is None and _would_follow_empty_block(renderer, response):
+        return _prefilled(renderer, [*history, response], tools) + renderer.frame.closing  # where the score is read
     if thought is None or thought.block is None or not thought.reasoning:
         return renderer.text([*history, response], tools)
     if thought.block.opening.strip() not in response.content:
@@ -134,6 +152,13 @@ def scored_text(renderer: Renderer, messages: Sequence[Message], tools: Tools) -
     if renderer.needs_reasoning_key:
         response = response._replace(content=thought.answer, reasoning=thought.reasoning)
     return renderer.text([*history, response], tools)
+
+
+def _would_follow_empty_block(renderer: Renderer, response: Message) -> bool:
+    """Whether a response starts reasoning that never ends, and the template would put an empty block before that."""
+    block = renderer.reasoning_block
+    is_open = response.content.startswith(block.opening.strip()) and not response.tool_calls
+    return is_open and block.closing.strip() in renderer.frame.lead
 
 
 def generated_message(renderer: Renderer, text: str) -> Message:

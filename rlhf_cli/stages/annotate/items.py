@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import with_paths
+from rlhf_cli.data.parse.samples import unfinished_endings
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_sources, paths_of
 from rlhf_cli.data.rows import (
@@ -128,7 +129,8 @@ def _read_responses(
             columns = template_columns(row.columns)
             with_marks = json.dumps([prompt, columns | transcript_columns(messages) or None])
             key = keys.setdefault(json.dumps([prompt, columns]), with_marks)
-            by_prompt[key] += [shown_response(response, policy, score) for response in responses]
+            for response, ending in zip(responses, unfinished_endings(row.columns, len(responses)), strict=True):
+                by_prompt[key].append(shown_response(response, policy, score, ending))
             source.stats.kept += 1
             source.stats.sequences += len(responses)
     groups = []
@@ -174,10 +176,10 @@ def responses_of(row: ParsedRow) -> tuple[tuple[Message, ...] | None, list[Answe
     )
 
 
-def shown_response(answer: Answer, policy: str, score: float | None) -> ShownResponse:
+def shown_response(answer: Answer, policy: str, score: float | None, ending: str | None) -> ShownResponse:
     has_calls = not isinstance(answer, str) and (len(answer) > 1 or bool(answer[0].tool_calls))
     messages = [message.as_dict() for message in answer if isinstance(message, Message)] if has_calls else None
-    return ShownResponse(answer_text(answer), policy, score, messages)
+    return ShownResponse(answer_text(answer), policy, score, messages, ending)
 
 
 def policy_pairs(responses: list[ShownResponse], mode: str) -> Iterator[Pair]:

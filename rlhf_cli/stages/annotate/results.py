@@ -19,6 +19,7 @@ import numpy as np
 
 from rlhf_cli.common.files import json_lines
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
+from rlhf_cli.data.parse.samples import endings_column
 from rlhf_cli.ops.ranking import correlation, pairwise_accuracy
 from rlhf_cli.stages.annotate.policies import preferred_policies, rated_policies
 from rlhf_cli.stages.annotate.study import VERSION, Item, Judged, Line, Study
@@ -70,17 +71,18 @@ def write_results(study: Study, run_dir: Path) -> dict[str, Any]:
 def preferred(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
     """A pair or a ranking for each judgement in which not all are equal."""
     for entry in judged:
-        texts, ranks = [response.value for response in entry.item.responses], entry.answer["ranks"]
+        responses = entry.item.responses
+        ranks = entry.answer["ranks"]
         if len(set(ranks)) == 1:
             continue
         said = {"rater": entry.rater} | ({"flags": entry.answer["flags"]} if "flags" in entry.answer else {})
         if study.settings.mode == "rank":  # whose format has a prompt, if only an empty one
-            yield with_prompt(
-                entry.item, {"prompt": entry.item.prompt or "", "responses": texts, "ranks": ranks, **said}
-            )
+            texts = [response.value for response in responses]
+            row = {"prompt": entry.item.prompt or "", "responses": texts, "ranks": ranks}
         else:
-            chosen, rejected = texts if ranks == [1, 2] else reversed(texts)
-            yield with_prompt(entry.item, {"chosen": chosen, "rejected": rejected, **said})
+            responses = responses if ranks == [1, 2] else responses[::-1]
+            row = {"chosen": responses[0].value, "rejected": responses[1].value}
+        yield with_prompt(entry.item, row | endings_column([response.ending for response in responses]) | said)
 
 
 def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
@@ -93,7 +95,8 @@ def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
         worths = [worth(study, entry.answer) for entry in group]
         if len(set(worths)) > 1:
             texts = [entry.item.responses[0].value for entry in group]
-            yield with_prompt(group[0].item, {"responses": texts, "scores": worths, "rater": rater})
+            endings = endings_column([entry.item.responses[0].ending for entry in group])
+            yield with_prompt(group[0].item, {"responses": texts, "scores": worths, **endings, "rater": rater})
 
 
 def with_prompt(item: Item, row: Line) -> Line:

@@ -45,6 +45,7 @@ class ShownResponse(NamedTuple):
     policy: str
     score: float | None
     messages: list[dict[str, Any]] | None = None  # of a response with tool calls and results, which `text` shows
+    ending: str | None = None  # of a response that is unfinished
 
     @property
     def value(self) -> str | list[dict[str, Any]]:

@@ -7,14 +7,20 @@ from collections import defaultdict
 from collections.abc import Container, Hashable, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import write_rows
+from rlhf_cli.data.parse.samples import endings_column, unfinished_endings
 from rlhf_cli.data.rows import template_columns
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.stages.score.results import read_lines
 from rlhf_cli.stages.score.rows import scored_responses
 from rlhf_cli.store.layout import COMPARISONS
+
+
+class _Scored(NamedTuple):
+    score: float
+    ending: str | None
 
 
 def write_comparisons(
@@ -27,17 +33,22 @@ def write_comparisons(
         skipped: The indices of lines to omit.
     """
     prompts: dict[Hashable, dict[str, Any]] = {}
-    by_group: defaultdict[Hashable, dict[str, float]] = defaultdict(dict)
+    by_group: defaultdict[Hashable, dict[str, _Scored]] = defaultdict(dict)
     lines = (line for index, line in enumerate(read_lines(run_dir)) if index not in skipped)
     for group, line in _with_groups(lines, ProblemKeys(needs), is_relative):
         responses, scores, _ = scored_responses(line)
-        for response, score in zip(responses, scores, strict=True):
+        endings = unfinished_endings(line, len(responses))
+        for response, score, ending in zip(responses, scores, endings, strict=True):
             if response is not None and score is not None:
                 prompts.setdefault(
                     group, {"prompt": line["prompt"]} | template_columns(line) if "prompt" in line else {}
                 )
-                by_group[group][json.dumps(response)] = score
-    rankings = [_ranking(prompts[group], scores) for group, scores in by_group.items() if len(set(scores.values())) > 1]
+                by_group[group][json.dumps(response)] = _Scored(score, ending)
+    rankings = [
+        _ranking(prompts[group], scored)
+        for group, scored in by_group.items()
+        if len({score for score, _ in scored.values()}) > 1
+    ]
     write_rows(run_dir / COMPARISONS, rankings)
     return len(rankings)
 
@@ -54,9 +65,10 @@ def _with_groups(
             yield group if "score" in line else number, line
 
 
-def _ranking(prompt: dict[str, Any], scores: dict[str, float]) -> dict[str, Any]:
+def _ranking(prompt: dict[str, Any], scored: dict[str, _Scored]) -> dict[str, Any]:
     """A row of comparisons.jsonl, from the scores of responses in JSON. Two texts without a prompt stay a pair."""
     if prompt:
-        return {**prompt, "responses": list(map(json.loads, scores)), "scores": list(scores.values())}
-    rejected, chosen = map(json.loads, sorted(scores, key=scores.__getitem__))
+        scores, endings = zip(*scored.values(), strict=True)
+        return {**prompt, "responses": list(map(json.loads, scored)), "scores": list(scores), **endings_column(endings)}
+    rejected, chosen = map(json.loads, sorted(scored, key=lambda response: scored[response].score))
     return {"chosen": chosen, "rejected": rejected}

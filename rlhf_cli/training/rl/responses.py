@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.data.parse.samples import CORRECT, has_verdict
 from rlhf_cli.data.prepare.conversations import check_episode_marks
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
@@ -285,4 +286,5 @@ def response_columns(text: ScoredText, sample: Sample, policy: str, number: int,
     }
     if isinstance(row["prompt"], str) and is_conversational(text):  # reward functions then receive messages again
         row["prompt_messages"] = prompt_messages(text)
-    return with_columns(row | scores | transcript_columns(text.prompt), columns_to_store(text))
+    taken = [CORRECT] if has_verdict(text.columns) else []  # the verdict on an earlier response to the prompt
+    return with_columns(row | scores | transcript_columns(text.prompt), columns_to_store(text), taken)
