@@ -10,12 +10,14 @@ import math
 import os
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
 from rlhf_cli.config.branch_point import CONTINUE_FROM
+from rlhf_cli.data.read.scored_runs import selection_problem
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.node.llama_cpp import missing_tools
@@ -112,6 +114,19 @@ def check_request(
     if weights_needed:
         _check_machine(problems, config, has_gpu)
     _check_extra(problems, config)
+    return problems
+
+
+def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> Problems:
+    """Return the problems that do not keep a started run from resuming."""
+    problems = Problems(pending)
+    data = section_of(config, schema.DataConfig)
+    if data is None or data.has_row_weights:  # the scores may be the weights
+        return problems
+    for path in paths_of(data.path):
+        with suppress(RlhfError):  # `check_request` reports it
+            files = () if is_within(path, pending) else open_source(data, path).files
+            problems += [Problem("data.path", problem) for file in files if (problem := selection_problem(file))]
     return problems
 
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from rlhf_cli.common import notices
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.stage_prefix import with_stage
-from rlhf_cli.config.checks import check_request
+from rlhf_cli.config.checks import check_new_run, check_request
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.ignored import request_warnings, unused_options
@@ -118,6 +118,7 @@ def check_command(plan: Plan, weights_needed: bool = True, pending: Sequence[Pat
     problems = [
         *composed.draft.stale,
         *request_problems(composed.config, weights_needed=weights_needed, pending=pending),
+        *(() if composed.resumed else check_new_run(composed.config, pending)),
     ]
     if problems or not composed.is_valid:
         raise ConfigError(composed.problems + composed.unmet + composed.spelling.applied(problems))

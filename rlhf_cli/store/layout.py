@@ -43,6 +43,7 @@ EXPORT_RECORD = "export.json"  # in a run of export: its files are written and c
 OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see training/run/out_of_memory.py
 LAST_MODEL = "last_model"  # in a run of rm whose result is an earlier step, and its entry in the manifest
 REPLACED = ".replaced"  # beside a run: its earlier versions, see store/versions.py
+SCORES = "scores.jsonl"  # in a run of score
 COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
 
 

@@ -24,13 +24,20 @@ from rlhf_cli.data.read import folders, hub
 from rlhf_cli.data.read.annotations import annotation_notes
 from rlhf_cli.data.read.json_files import JsonLine, LazyRow, read_json
 from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
+from rlhf_cli.data.read.scored_runs import rows_to_imitate
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
 from rlhf_cli.data.read.tables import ARROW_BATCH_ROWS, count_parquet_rows, read_delimited, read_parquet, rows_that_fit
 from rlhf_cli.data.read.workbooks import read_workbook
 from rlhf_cli.data.rows import MAX_NESTING, TOOLS, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
-from rlhf_cli.options.schema.data import WEIGHT, LearningSourceConfig, TokenSourceConfig, TrainingSourceConfig
+from rlhf_cli.options.schema.data import (
+    WEIGHT,
+    LearningSourceConfig,
+    TextDataConfig,
+    TokenSourceConfig,
+    TrainingSourceConfig,
+)
 from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.judgements import has_judgements
 from rlhf_cli.store.layout import is_run
@@ -369,7 +376,9 @@ def _locate_path(source: Source) -> None:
     if local.is_file():
         source.files = (local,)
     elif is_run(local):
-        source.files = (_rows_of_run(local),)
+        output = _rows_of_run(local)
+        takes_responses = isinstance(source.data, TextDataConfig) and source.data.format not in ("paired", "ranked")
+        source.files = (rows_to_imitate(output) if takes_responses else output,)
     elif hub.is_saved_dataset(local):
         source.has_splits = (local / hub.SAVED_SPLITS).is_file() or "[" in source.split
     elif local.is_dir():
