@@ -11,6 +11,7 @@ from typing import Any
 from rlhf_cli.data import rows
 from rlhf_cli.data.parse.literals import LostContent, parse_literal
 from rlhf_cli.data.parse.messages import (
+    REASONING_KEYS,
     is_message,
     parse_flag,
     parse_messages,
@@ -43,11 +44,12 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "system": ("system", "system_prompt"),
     "input": ("input", "context"),
     "history": ("history",),
-    "reasoning": ("reasoning_content",),
+    "reasoning": REASONING_KEYS,
 }
 MESSAGE_FIELDS = ("prompt", "response", "chosen", "rejected", "messages")
 OMITTED_MESSAGES = re.compile(r"\}'?\s+\.\.\.\s+'?\{")
 SPREADSHEET_ERRORS = {"#N/A", "#NAME?", "#VALUE!", "#REF!", "#DIV/0!", "#NUM!", "#NULL!", "#SPILL!"}
+LABEL = re.compile(r"[A-Za-z_-]*|[01]")
 THINKING = "enable_thinking"  # a template argument that some datasets have as a column
 TOOL_KEYS = {"name", "function"}
 DECIMAL_COMMA = re.compile(r"[+-]?\d*,\d+(?:[eE][+-]?\d+)?")
@@ -70,6 +72,17 @@ def input_column(values: Mapping[str, Any]) -> str | None:
     value = values[column]
     is_missing = value is None or value != value
     return column if is_missing or as_text(value) is not None else None
+
+
+def reasoning_column(values: Mapping[str, Any]) -> str | None:
+    """The column with the reasoning of a row's response. A flag, or a single word such as "on", only describes it."""
+    if "policy" in values:  # in the output of `rlhf generate`, the column belongs to the reference
+        return None
+    for column in REASONING_KEYS:
+        value = values.get(column)
+        if isinstance(value, str) and not LABEL.fullmatch(value.strip()):
+            return column
+    return None
 
 
 def as_text(value: Any) -> str | None:
@@ -220,9 +233,8 @@ class Fields(rows.Row):
         if isinstance(self.value(name), list | dict):
             return self.messages(name)
         text = self.text(name)
-        # In the output of `rlhf generate`, the column belongs to the reference.
-        has_reasoning = name == "response" and "reasoning" in self and "policy" not in self.values
-        reasoning = self.text("reasoning") if has_reasoning else None
+        column = reasoning_column(self.values) if name == "response" and "</think>" not in text else None
+        reasoning = None if column is None else self.values[column]
         message = response_message(text) if self.has_hh_prompt else Message("assistant", text)
         return (message._replace(reasoning=reasoning),)
 

@@ -16,6 +16,7 @@ from rlhf_cli.data.parse.fields import (
     find_column,
     input_column,
     is_hh,
+    reasoning_column,
 )
 from rlhf_cli.data.parse.messages import is_conversation, is_message, parse_flag, template_inputs
 from rlhf_cli.data.parse.row_format import render_row
@@ -181,7 +182,7 @@ def parse_row(row: rows.Row, format: str, row_format: str | None = None) -> rows
         case "text2text":
             prompt = fields.prompt()
             response = fields.answer("response")
-            others = fields.beside(prompt, "prompt", "response", *(["reasoning"] if response[0].reasoning else []))
+            others = fields.beside(prompt, "prompt", "response")
             # The tools that write `history` train its responses, too.
             num_context = 0 if len(response) == 1 and fields.history() else len(prompt)
             return rows.DialogueRow(prompt + response, row.source, others, num_context)
@@ -310,6 +311,12 @@ def _doubt_about_response(row: rows.DialogueRow) -> str | None:
             "has a solution in addition to its answer. Train on the solution with data.columns.response=solution, or on"
             " the answer with data.format=text2text"
         )
+    steps = [name for name in ALIASES["reasoning"] if isinstance(others.get(name), list | dict) and others[name]]
+    if steps and row.messages[-1].reasoning is None and "</think>" not in answer:
+        return (
+            f"has reasoning in {steps[0]!r} that is not text. Join it into one string, or train without it with"
+            " data.format=text2text"
+        )
     if answer.isdecimal() and any(isinstance(others.get(name), list) for name in ("choices", "options")):
         return (
             "has a number as its answer and a list of choices that the prompt would not show. Write the choices into"
@@ -379,6 +386,8 @@ def has_columns(values: Mapping[str, Any], name: str) -> bool:
 def other_columns(row: rows.Row, format: str, parsed: rows.ParsedRow) -> list[str]:
     """The columns of a row that are no part of what was read."""
     read = {None if format == "conversation" else input_column(row.values), _verdict_column(parsed)}
+    if isinstance(parsed, rows.DialogueRow) and (column := reasoning_column(parsed.columns)):
+        read.add(column if parsed.messages[-1].reasoning == parsed.columns[column] else None)
     if samples.is_sample(parsed.columns) or samples.unfinished_ending(parsed.columns):
         read |= {samples.ENDING, samples.CORRECT if samples.has_verdict(parsed.columns) else None}
     if isinstance(parsed, rows.PairRow | rows.RankedRow) and any(ending for _, ending in _ended_answers(parsed)):
