@@ -11,6 +11,7 @@ import pytest
 
 from rlhf_cli import cli
 from rlhf_cli.commands.report.page import write_report
+from rlhf_cli.data.rows import Message
 from rlhf_cli.data.subsets import Benchmarks
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
 from rlhf_cli.reporting.score_tables import benchmark_tables
@@ -18,6 +19,7 @@ from rlhf_cli.reward.math.votes import AnswerGroups, Vote
 from rlhf_cli.reward.quality.accuracy_table import AccuracyTable, Grade
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.stages.score.pass_rates import problem_row
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.reward_models import write_policy, write_run
 from tests.support.rl_cases import rows
@@ -144,6 +146,12 @@ def test_score_counts_the_verifier_alone_and_writes_the_problems(tmp_path, forke
     ]
     assert rows(run / "problems.jsonl") == expected
     assert rows(run / "sometimes_solved.jsonl") == expected[1:3]
+
+
+def test_a_response_from_the_data_does_not_become_the_reference_of_its_problem():
+    columns = {"reference": "It is 5.", "reference_is_response": True, "ground_truth": "4"}
+    row = problem_row(ScoredText((Message("user", "2 + 2?"),), "4", columns))
+    assert row == {"prompt": "2 + 2?", "ground_truth": "4", "original_response": "It is 5."}
 
 
 @pytest.fixture(scope="module")
