@@ -10,8 +10,9 @@ from transformers.models.auto import modeling_auto as auto
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
 
 from rlhf_cli.models.classes import AUTO_CAUSAL_LM, AUTO_CLASSIFIER
-from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_CONFIG, read_settings
+from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.models.save.chat_template import stored_templates
+from rlhf_cli.store.file_names import GENERATION_CONFIG, TOKENIZER_CONFIG
 from rlhf_cli.store.layout import ADAPTER, CONFIG
 
 QUESTION = '{"role": "user", "content": "Name a prime."}'

@@ -7,16 +7,13 @@ from pathlib import Path
 from rlhf_cli.common.files import write_text
 from rlhf_cli.data.render.builtin_templates import without_bos
 from rlhf_cli.data.render.defaults import saved_arguments, saved_system_prompt, with_defaults, without_defaults
-from rlhf_cli.models.save.base import (
+from rlhf_cli.models.save.base import edited, find_files, read_settings, remove_files
+from rlhf_cli.store.file_names import (
     PROCESSOR_FILES,
     PROCESSOR_TEMPLATE,
     TEMPLATE_FILE,
     TEMPLATE_FOLDER,
     TOKENIZER_CONFIG,
-    edited,
-    find_files,
-    read_settings,
-    remove_files,
 )
 
 KEY = "chat_template"

@@ -9,7 +9,8 @@ from typing import Any
 
 from transformers.dynamic_module_utils import get_relative_imports
 
-from rlhf_cli.models.save.base import OTHER_VOCABULARY_FILES, find_files, read_settings
+from rlhf_cli.models.save.base import find_files, read_settings
+from rlhf_cli.store.file_names import OTHER_VOCABULARY_FILES
 
 
 def code_files(folder: Path, configs: Iterable[Path]) -> list[str]:

@@ -26,14 +26,7 @@ from rlhf_cli.common.files import directory_aside
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.router import restore_router_outputs
-from rlhf_cli.models.save.base import (
-    LICENSE_FILES,
-    PROCESSOR_FILES,
-    PROCESSOR_TEMPLATE,
-    copy_files,
-    model_folder,
-    warn_on_failure,
-)
+from rlhf_cli.models.save.base import copy_files, model_folder, warn_on_failure
 from rlhf_cli.models.save.chat_template import update_processor_templates
 from rlhf_cli.models.save.code import code_files
 from rlhf_cli.models.save.config import inherit_config, is_whole_base
@@ -43,6 +36,7 @@ from rlhf_cli.models.save.shards import shards_as_in_base, write_shards
 from rlhf_cli.models.save.tensors import as_in_base, stored_files
 from rlhf_cli.models.save.token_ids import TokenIds, write_generation_config
 from rlhf_cli.models.save.tokenizer import save_tokenizer
+from rlhf_cli.store.file_names import LICENSE_FILES, PROCESSOR_FILES, PROCESSOR_TEMPLATE
 from rlhf_cli.store.layout import CONFIG
 
 

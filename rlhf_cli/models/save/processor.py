@@ -8,7 +8,8 @@ from typing import Any, Protocol
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.models.save.base import PROCESSOR_FILES, copy_files, copy_processor_files, edited
+from rlhf_cli.models.save.base import copy_files, copy_processor_files, edited
+from rlhf_cli.store.file_names import PROCESSOR_FILES
 
 OF_IMAGES = "preprocessor_config.json"
 OF_PROCESSOR = "processor_config.json"

@@ -8,8 +8,9 @@ from pathlib import Path
 from transformers import PreTrainedTokenizerBase
 
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
-from rlhf_cli.models.save.base import TOKENIZER_CONFIG, edited
+from rlhf_cli.models.save.base import edited
 from rlhf_cli.models.save.chat_template import DEFAULT, stored_templates
+from rlhf_cli.store.file_names import TOKENIZER_CONFIG
 
 KEY = "response_template"
 

@@ -14,9 +14,10 @@ from rlhf_cli.data.render.score_token import (
     TOKEN,
 )
 from rlhf_cli.models.classes import is_classifier
-from rlhf_cli.models.save.base import GENERATION_CONFIG, copy_files, edited, read_settings, warn_on_failure
+from rlhf_cli.models.save.base import copy_files, edited, read_settings, warn_on_failure
 from rlhf_cli.models.save.config import is_whole_base, load_like
 from rlhf_cli.store.artifacts import Artifact
+from rlhf_cli.store.file_names import GENERATION_CONFIG
 from rlhf_cli.store.layout import CONFIG
 
 KEYS = ("bos_token_id", "eos_token_id", "pad_token_id")

@@ -12,14 +12,6 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.save.base import (
-    ADDED_TOKENS,
-    MISTRAL_FILES,
-    OTHER_VOCABULARY_FILES,
-    SPECIAL_TOKENS_MAP,
-    TOKENIZER_CONFIG,
-    TOKENIZER_FILES,
-    TOKENIZER_JSON,
-    VOCABULARY_FILES,
     copy_files,
     edited,
     find_files,
@@ -31,6 +23,16 @@ from rlhf_cli.models.save.base import (
 from rlhf_cli.models.save.chat_template import add_template_files, named_templates, replace_templates
 from rlhf_cli.models.save.code import code_files
 from rlhf_cli.models.save.response_template import update_response_template
+from rlhf_cli.store.file_names import (
+    ADDED_TOKENS,
+    MISTRAL_FILES,
+    OTHER_VOCABULARY_FILES,
+    SPECIAL_TOKENS_MAP,
+    TOKENIZER_CONFIG,
+    TOKENIZER_FILES,
+    TOKENIZER_JSON,
+    VOCABULARY_FILES,
+)
 from rlhf_cli.store.layout import ADAPTER, CONFIG
 
 NOT_INHERITED = "the tokenizer is saved in the layout of the installed transformers, not of its base"

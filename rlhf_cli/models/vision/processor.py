@@ -26,10 +26,10 @@ from transformers.utils import is_torchvision_available
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.internals.of_transformers import older_processor_defaults, pillow_as_torchvision_backend
 from rlhf_cli.models.load import explain_load_error, read_config
-from rlhf_cli.models.save.base import PROCESSOR_FILES
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.options.schema import ModelLoadingConfig
 from rlhf_cli.store.artifacts import Artifact
+from rlhf_cli.store.file_names import PROCESSOR_FILES
 
 # tests/models/test_image_families.py compares each with its processor and its plain model. Others are probed.
 TESTED_MODELS = (

@@ -12,17 +12,18 @@ from tempfile import TemporaryDirectory
 from rlhf_cli.common.files import write_text
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.architecture import is_wrapper
-from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_FILES, copy_files, model_folder, read_settings
+from rlhf_cli.models.save.base import copy_files, model_folder, read_settings
+from rlhf_cli.node.converter import convert, run_converter
 from rlhf_cli.node.llama_cpp import INSTALL, SERVER, find_program
 from rlhf_cli.options.schema import ExportTargetConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.stages.export.gguf_header import set_scalars
-from rlhf_cli.stages.export.llama_cpp import convert, run_converter
 from rlhf_cli.stages.export.modelfile import TAKE_PROJECTOR, OllamaChat, modelfile_text
 from rlhf_cli.stages.export.projector import ANY_SIZE
 from rlhf_cli.stages.export.source import Source
 from rlhf_cli.stages.export.tokenizer_files import prepare_for_converter
 from rlhf_cli.stages.export.verify import MAX_KL, Verification, verify
+from rlhf_cli.store.file_names import GENERATION_CONFIG, TOKENIZER_FILES
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of
 

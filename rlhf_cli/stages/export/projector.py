@@ -23,11 +23,11 @@ from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.models.vision.inputs import TOKEN_TYPES
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.node.converter import run_converter
 from rlhf_cli.node.llama_cpp import SERVER, find_program
 from rlhf_cli.options.schema import ExportTargetConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.stages.export.gguf_header import set_scalars
-from rlhf_cli.stages.export.llama_cpp import run_converter
 from rlhf_cli.stages.export.probes import IMAGE_QUESTION, IMAGE_RESPONSE, draw_image
 from rlhf_cli.stages.export.server import MEDIA_MARKER, Server, serve
 from rlhf_cli.stages.export.source import Source, load_reference

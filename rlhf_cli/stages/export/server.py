@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.stages.export.llama_cpp import log_tail
+from rlhf_cli.node.converter import log_tail
 
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 1800  # to load a large model, or to read one prompt with it on a few cores

@@ -31,6 +31,7 @@ from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ExportConfig, MergeConfig, ReadModelConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.stages.export.probes import CONVERSATIONS
+from rlhf_cli.store import file_names
 from rlhf_cli.store.artifacts import Artifact, at_key, find_readable
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.training.merge import MergeInputs, find_inputs, in_fp32, load_base_with_adapter, write_merged_model
@@ -42,10 +43,10 @@ MODEL_FILES = (
         "model.safetensors.index.json",
         CONFIG,
         CARD,
-        base.GENERATION_CONFIG,
-        base.PROCESSOR_TEMPLATE,
+        file_names.GENERATION_CONFIG,
+        file_names.PROCESSOR_TEMPLATE,
     ),
-    *(*base.TOKENIZER_FILES, *base.PROCESSOR_FILES, *base.LICENSE_FILES),
+    *(*file_names.TOKENIZER_FILES, *file_names.PROCESSOR_FILES, *file_names.LICENSE_FILES),
 )
 DUPLICATE_WEIGHTS = "consolidated*"  # Mistral publishes its weights in two layouts
 
@@ -177,7 +178,7 @@ def write_full_model(source: Source, work: Path, display: Display, link_weights:
         return target, {name: metrics[name] for name in (KEPT_FRACTION, "tensors_merged") if name in metrics}
     trusts = source.settings.trust_remote_code
     wanted = [*MODEL_FILES, *(Path(name).name for name in source.tokenizer.vocab_files_names.values())]
-    patterns = [*wanted, *(base.CODE_FILES if trusts else ())]
+    patterns = [*wanted, *(file_names.CODE_FILES if trusts else ())]
     folder = Path(source.found.path)
     if not source.found.is_local:
         commit = commit_hash(source.config) or source.settings.revision
@@ -188,7 +189,9 @@ def write_full_model(source: Source, work: Path, display: Display, link_weights:
             )
         )
     if trusts:
-        wanted += code_files(folder, [folder / name for name in (CONFIG, base.TOKENIZER_CONFIG, *base.PROCESSOR_FILES)])
+        wanted += code_files(
+            folder, [folder / name for name in (CONFIG, file_names.TOKENIZER_CONFIG, *file_names.PROCESSOR_FILES)]
+        )
     files = set(base.find_files(folder, wanted)) | _indexed_weights(folder)
     weights = {path for path in files if path.suffix == ".safetensors"}
     if not weights:

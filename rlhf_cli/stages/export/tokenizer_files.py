@@ -13,12 +13,13 @@ from rlhf_cli.data.render.builtin_templates import BOS_STATEMENTS
 from rlhf_cli.data.render.defaults import assignment, default_statements, with_defaults, without_defaults
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.saved_template import bos_statement
-from rlhf_cli.models.save.base import PROCESSOR_FILES, PROCESSOR_TEMPLATE, TOKENIZER_CONFIG, edited, find_files
+from rlhf_cli.models.save.base import edited, find_files
 from rlhf_cli.models.save.chat_template import DEFAULT, replace_templates
 from rlhf_cli.models.save.response_template import update_response_template
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.stages.export.probes import CONVERSATIONS
 from rlhf_cli.stages.export.source import Source
+from rlhf_cli.store.file_names import PROCESSOR_FILES, PROCESSOR_TEMPLATE, TOKENIZER_CONFIG
 
 
 def prepare_for_transformers(source: Source, folder: Path) -> list[str]:
