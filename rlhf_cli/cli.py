@@ -28,7 +28,7 @@ from rlhf_cli.options.schema.options import collect
 from rlhf_cli.reporting.next_commands import without_next_commands
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {
-    flag: flag for flag in ("--help", "--dry-run", "--multirun", "--resolve")
+    flag: flag for flag in ("--help", "--download", "--dry-run", "--multirun", "--resolve")
 }
 # Hydra's flags that take a value, and how the word for `compose_stage` begins.
 CONFIG_FLAGS = {
@@ -169,7 +169,7 @@ def _tool(command: str, words: list[str]) -> int:
 
 
 def _chain(words: list[str]) -> int:
-    from rlhf_cli.commands.chain import command
+    from rlhf_cli.commands.chain import check, command
 
     if any(word.partition("=")[0] in HELP_FLAGS | HELP_ALL_FLAGS for word in words):
         print_help(command.HELP)
@@ -177,13 +177,17 @@ def _chain(words: list[str]) -> int:
     stages, arguments = command.split_stages(words)
     flags, overrides = _split_flags(arguments)
     command.check_arguments(overrides, flags, FLAGS)
-    if flags - {"--dry-run"}:
+    if flags - command.PREPARING:
         for stage in stages:
             if exit_code := _stage(stage, arguments, stages):
                 return exit_code
         return EXIT_DONE
     require_linux()
-    return command.dry_run(stages, overrides) if flags else command.run(stages, overrides)
+    if not flags:
+        return command.run(stages, overrides)
+    if "--download" in flags:
+        check.download_chain(stages, overrides)
+    return command.dry_run(stages, overrides) if "--dry-run" in flags else EXIT_DONE
 
 
 def _stage(stage: str, words: list[str], chain: Sequence[str] = ()) -> int:
@@ -217,11 +221,18 @@ def _run_or_preview(stage: str, flags: set[str], overrides: list[str], chain: Se
     from rlhf_cli.commands.sweep import command as sweep
     from rlhf_cli.launch import job
 
+    if "--multirun" in flags and chain:  # in the names of its runs, the shared values come first
+        overrides = sorted(overrides, key=lambda word: word.lstrip("+~").startswith("stages."))
+    if preview is None and "--download" in flags:  # it raises if it fails
+        if "--multirun" in flags:
+            sweep.preview_sweep(stage, overrides, job.download)
+        else:
+            job.download(stage, overrides)
+        if "--dry-run" not in flags:
+            return EXIT_DONE
     if preview is None and "--dry-run" in flags:
         preview = job.dry_run
     if "--multirun" in flags:
-        if chain:  # in the names of its runs, the shared values come first
-            overrides = sorted(overrides, key=lambda word: word.lstrip("+~").startswith("stages."))
         return sweep.preview_sweep(stage, overrides, preview) if preview else sweep.run_sweep(stage, overrides)
     return preview(stage, overrides) if preview else job.run(stage, overrides).exit_code
 

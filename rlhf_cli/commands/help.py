@@ -267,7 +267,7 @@ def _candidates(before: list[str], typed: str) -> list[str]:
     if equals:
         return [f"{key}={value}" for value in _choices(stage, key)]
     keys = [f"{name}=" for name in ("conf", *default_choices(stage), *_options_with_aliases(stage))]
-    return [*keys, "--help", "--help-all", "--cfg", "--info", "--config-dir", "--dry-run", "-m"]
+    return [*keys, "--help", "--help-all", "--cfg", "--info", "--config-dir", "--download", "--dry-run", "-m"]
 
 
 def _choices(stage: StageInfo, key: str) -> list[str]:
@@ -301,6 +301,7 @@ def command_help(command: str, topic: str | None = None) -> str:
 FLAG_LINES = [
     "flags:",
     "  --dry-run    check the config, data and model, and estimate steps and memory without starting the run",
+    "  --download   fetch the Hub's models and datasets that the config names, without starting the run",
     "  --cfg job    print the composed config and exit; ${...} is resolved, with or without --resolve",
     "  --info       print the files of the config, and where each value came from",
     "  --config-dir DIR  look for config files and groups in DIR too",

@@ -40,6 +40,7 @@ from rlhf_cli.node.gpus import visible_gpus
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.runs.directory import acquire, default_run_dir, freeze, refusal, restore, set_aside, writing_to
+from rlhf_cli.runs.hub_inputs import download_inputs, offline_problems
 from rlhf_cli.runs.manifest import notice_handler
 from rlhf_cli.runs.plan import OutdatedRun, StartPlan, Step, plan_start
 from rlhf_cli.runs.stored_run import StoredRun
@@ -122,6 +123,8 @@ def check_command(plan: Plan, weights_needed: bool = True, pending: Sequence[Pat
     ]
     if problems or not composed.is_valid:
         raise ConfigError(composed.problems + composed.unmet + composed.spelling.applied(problems))
+    if plan.step in (Step.START, Step.REDO) and (problems := offline_problems(composed.config, pending)):
+        raise ConfigError(composed.spelling.applied(problems))
 
 
 def request_problems(config: Any, *, weights_needed: bool = True, pending: Sequence[Path] = ()) -> list[Problem]:
@@ -278,7 +281,24 @@ def _inode(directory: Path) -> int | None:
     return None
 
 
-# --- a dry run
+# --- a download and a dry run
+
+
+def download(stage: str, words: list[str]) -> int:
+    """Fetch the models and datasets that a command names on the Hub. Raises ConfigError for those that fail."""
+    composed = compose_stage(stage, words)
+    if composed.problems:
+        raise ConfigError(composed.problems)
+    fetch_inputs(plan_for(composed))
+    return EXIT_DONE
+
+
+def fetch_inputs(plan: Plan, pending: Sequence[Path] = ()) -> None:
+    """Like `download`, for a plan. See `check_command` for `pending`."""
+    manifest = {} if plan.step in (Step.START, Step.REDO) else (plan.restored or plan).run.manifest
+    if problems := download_inputs(plan.command.config, manifest, pending):
+        raise ConfigError(plan.command.spelling.applied(problems))
+    tell(f"{plan.command.config.stage}: nothing is left to download")
 
 
 def dry_run(stage: str, words: list[str]) -> int:

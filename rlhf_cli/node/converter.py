@@ -6,6 +6,7 @@ import os
 import shlex
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
@@ -65,6 +66,16 @@ def run_converter(settings: ExportTargetConfig, model: Path, target: Path, optio
             f" {script.parent / 'requirements' / 'requirements-convert_hf_to_gguf.txt'}"
         )
         raise ConfigError(Problem("export.python", problem)) from error
+
+
+def try_converter(settings: ExportTargetConfig, trial: Path) -> None:
+    """Raise ConfigError if the converter lacks a package for the config and tokenizer in a temporary directory.
+
+    It imports some packages only for some tokenizers, so it is tried on the vocabulary. Other failures are left to the
+    conversion itself, since they may come from the absence of weights.
+    """
+    with suppress(RunFailed):
+        run_converter(settings, trial, trial / "vocabulary.gguf", ["--vocab-only"], trial / "convert.log")
 
 
 def log_tail(log: Path) -> str:

@@ -215,7 +215,7 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
     if not download and not _is_on_disk(base, revision):
         raise ModelError(
             f"merge.base: {missing_folder(base_name)}. If it is a Hub name, it is not in the local cache, and a dry"
-            f" run downloads nothing; fetch it (hf download {base_name}) or run the merge without --dry-run"
+            " run downloads nothing; add --download, or run the merge without --dry-run"
         )
     digest = digest_tree(Path(base.path)) if base.is_local else None
 

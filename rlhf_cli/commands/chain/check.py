@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -54,6 +55,22 @@ def check_chain(stages: Sequence[str], words: list[str], weights_needed: bool = 
     Raises:
         ConfigError: With the problems of all stages, each once.
     """
+    return _for_each_link(stages, words, partial(_check, weights_needed=weights_needed))
+
+
+def download_chain(stages: Sequence[str], words: list[str]) -> None:
+    """Fetch the Hub inputs of every stage. Raises ConfigError for all that fail."""
+
+    def fetch(link: Link, pending: Sequence[Link]) -> None:
+        job.fetch_inputs(link.plan, [other.run_dir for other in pending])
+
+    _for_each_link(stages, words, fetch)
+
+
+def _for_each_link(
+    stages: Sequence[str], words: list[str], action: Callable[[Link, Sequence[Link]], None]
+) -> list[Link]:
+    """Plan all stages, and call `action` with each and the pending ones before it."""
     problems: list[Problem] = []
 
     def report(stage: str, error: ConfigError) -> None:
@@ -73,7 +90,7 @@ def check_chain(stages: Sequence[str], words: list[str], weights_needed: bool = 
         raise ConfigError(problems)
     for number, link in enumerate(links):
         try:
-            _check(link, [other for other in links[:number] if other.is_pending], weights_needed)
+            action(link, [other for other in links[:number] if other.is_pending])
         except ConfigError as error:
             report(link.stage, error)
     if problems:

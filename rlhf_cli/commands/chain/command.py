@@ -13,6 +13,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from rlhf_cli.commands.chain.check import Link, check_chain
+from rlhf_cli.commands.chain.exporter import check_exporter
 from rlhf_cli.commands.chain.summary import Attempt, show_summary
 from rlhf_cli.common.messages import tell, tell_error
 from rlhf_cli.common.stage_prefix import naming_stages, with_stage
@@ -26,7 +27,8 @@ from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import nearest
 
-USAGE = "usage: rlhf chain STAGE... conf=PATH.yaml [key=value ...] [--dry-run]"
+PREPARING = {"--download", "--dry-run"}  # the flags that apply to a chain as a whole
+USAGE = "usage: rlhf chain STAGE... conf=PATH.yaml [key=value ...] [--download] [--dry-run]"
 HELP = f"""\
 {USAGE}
 
@@ -34,8 +36,9 @@ Check the options and files of all stages, and then run them in this order.
 An option such as train.seed=2 applies to every stage that has it, and
 stages.NAME.KEY=VALUE to only one.
 
-  --dry-run  also read the data, try the reward functions and plan the memory
-             of each stage that would run, and start none
+  --download  fetch the Hub's models and datasets for all stages, and start none
+  --dry-run   also read the data, try the reward functions and plan the memory
+              of each stage that would run, and start none
 
 With --cfg job, --info or -m, the stages are called in turn, without the check."""
 
@@ -54,7 +57,7 @@ def check_arguments(words: list[str], flags: Collection[str], known_flags: Colle
     """Raise ConfigError for a stage's name or an unknown flag among the options. `flags` are the valid ones."""
     for word in words:
         if word in STAGES:
-            options = shlex.join([*(other for other in words if other not in STAGES), *{*flags} & {"--dry-run"}])
+            options = shlex.join([*(other for other in words if other not in STAGES), *sorted({*flags} & PREPARING)])
             advice = f"A chain reuses its finished stages. To run one alone: rlhf {word} {options}"
             raise ConfigError(Problem("", f"the stage {word!r} stands among the options. {advice}"))
         if is_flag(word) and not word.startswith("--config-dir="):
@@ -69,6 +72,7 @@ def run(stages: list[str], words: list[str]) -> int:
     if not _is_first_node(stages[0], words):
         return _run_stages(stages, words, attempts)
     links = check_chain(stages, words)
+    check_exporter(links, words)
     _show_states(links)
     _show_reach(stages, words)
     exit_code = _run_stages(stages, words, attempts)
@@ -99,6 +103,7 @@ def _run_stages(stages: list[str], words: list[str], attempts: dict[str, Attempt
 def dry_run(stages: list[str], words: list[str]) -> int:
     """Check all stages, and plan those that would run. Returns the exit code."""
     links = check_chain(stages, words, weights_needed=False)
+    check_exporter(links, words)
     _show_states(links, with_reasons=True)
     _show_reach(stages, words)
     return _plan([*stages, *words]) if any(link.plan.starts_ranks for link in links) else EXIT_DONE

@@ -83,7 +83,7 @@ def _summarize(plan: Plan, rows: list[Row], others: list[Row]) -> int:
 
 
 def preview_sweep(stage: str, words: list[str], preview: Callable[[str, list[str]], int]) -> int:
-    """Apply --dry-run, --cfg or --info to every combination, and start none. Returns the worst exit code."""
+    """Apply --download, --dry-run, --cfg or --info to every combination. Returns the worst exit code."""
     at_a_time = num_parallel(words)
     plan = plan_sweep(stage, words)
 

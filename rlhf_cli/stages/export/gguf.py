@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from rlhf_cli.common.files import write_text
-from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.save.base import copy_files, model_folder, read_settings
-from rlhf_cli.node.converter import convert, run_converter
+from rlhf_cli.node.converter import convert, try_converter
 from rlhf_cli.node.llama_cpp import INSTALL, SERVER, find_program
 from rlhf_cli.options.schema import ExportTargetConfig
 from rlhf_cli.reporting.display import Display
@@ -64,17 +62,13 @@ def will_be_checked(settings: ExportTargetConfig) -> bool:
 
 
 def check_requirements(source: Source, settings: ExportTargetConfig) -> None:
-    """Raise ConfigError if the converter lacks a package that it needs for this model.
-
-    It imports some packages only for some tokenizers, so it is tried on the vocabulary. Other failures are left to the
-    conversion itself, since they may come from the absence of weights.
-    """
-    with TemporaryDirectory() as name, suppress(RunFailed):
+    """Raise ConfigError if the converter lacks a package that it needs for this model."""
+    with TemporaryDirectory() as name:
         trial = Path(name)
         if folder := model_folder(source.config):
             copy_files(folder, trial, (CONFIG, *TOKENIZER_FILES))
         prepare_for_converter(source, trial)
-        run_converter(settings, trial, trial / "vocabulary.gguf", ["--vocab-only"], trial / "convert.log")
+        try_converter(settings, trial)
 
 
 def write_gguf(

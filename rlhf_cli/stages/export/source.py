@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from huggingface_hub import snapshot_download
 from torch import nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.common.files import CARD, check_space
+from rlhf_cli.common.files import check_space
 from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import Encoder, encode_prompt, make_encoder, response_end
@@ -33,22 +32,12 @@ from rlhf_cli.reporting.display import Display
 from rlhf_cli.stages.export.probes import CONVERSATIONS
 from rlhf_cli.store import file_names
 from rlhf_cli.store.artifacts import Artifact, at_key, find_readable
+from rlhf_cli.store.hub_models import SMALL_FILES, WEIGHTS, HubModel, fetch_model
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.training.merge import MergeInputs, find_inputs, in_fp32, load_base_with_adapter, write_merged_model
 
 # What a model consists of. Anything else in its directory, such as optimizer states, must not be published with it.
-MODEL_FILES = (
-    *(
-        "model.safetensors",
-        "model.safetensors.index.json",
-        CONFIG,
-        CARD,
-        file_names.GENERATION_CONFIG,
-        file_names.PROCESSOR_TEMPLATE,
-    ),
-    *(*file_names.TOKENIZER_FILES, *file_names.PROCESSOR_FILES, *file_names.LICENSE_FILES),
-)
-DUPLICATE_WEIGHTS = "consolidated*"  # Mistral publishes its weights in two layouts
+MODEL_FILES = (WEIGHTS, *SMALL_FILES)
 
 
 class Source(NamedTuple):
@@ -178,16 +167,9 @@ def write_full_model(source: Source, work: Path, display: Display, link_weights:
         return target, {name: metrics[name] for name in (KEPT_FRACTION, "tensors_merged") if name in metrics}
     trusts = source.settings.trust_remote_code
     wanted = [*MODEL_FILES, *(Path(name).name for name in source.tokenizer.vocab_files_names.values())]
-    patterns = [*wanted, *(file_names.CODE_FILES if trusts else ())]
     folder = Path(source.found.path)
     if not source.found.is_local:
-        commit = commit_hash(source.config) or source.settings.revision
-        skipped = [DUPLICATE_WEIGHTS, "*/*.safetensors"]
-        folder = Path(
-            snapshot_download(
-                source.found.path, revision=commit, allow_patterns=[*patterns, "*.safetensors"], ignore_patterns=skipped
-            )
-        )
+        folder = fetch_model(HubModel(source.found.path, commit_hash(source.config) or source.settings.revision))
     if trusts:
         wanted += code_files(
             folder, [folder / name for name in (CONFIG, file_names.TOKENIZER_CONFIG, *file_names.PROCESSOR_FILES)]
