@@ -26,7 +26,7 @@ from rlhf_cli.models.heads.pooled_head import POOLED
 from rlhf_cli.models.heads.reward_head import load_reward_config, reward_config, stores_pooled_head
 from rlhf_cli.models.heads.score_token import store_score_token
 from rlhf_cli.models.load import load_config, meta_model
-from rlhf_cli.models.lora import add_lora
+from rlhf_cli.models.lora import add_lora, needs_embedding_copies
 from rlhf_cli.models.lora.stored import WEIGHTS, adapter_shapes
 from rlhf_cli.models.save.model import save_without_weights
 from rlhf_cli.models.save.tokenizer import save_tokenizer
@@ -142,9 +142,11 @@ def _write_adapter(
     task: Literal["CAUSAL_LM", "SEQ_CLS"] = "SEQ_CLS" if writer.is_reward_model else "CAUSAL_LM"
     if start.adapter is None:
         shell = meta_model(architecture)
+        vision = config.model.train_vision
+        copies = writer.bundle.new_tokens > 0 and needs_embedding_copies(shell, config.lora, vision)
         with torch.device("meta"), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # a run sends PEFT's warnings to its log
-            model = add_lora(shell, config.lora, task, writer.bundle.new_tokens > 0, 0, config.model.train_vision)
+            model = add_lora(shell, config.lora, task, copies, 0, vision)
         model.active_peft_config.save_pretrained(str(folder))
         tensors = get_peft_model_state_dict(model, save_embedding_layers=False)
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}

@@ -50,7 +50,7 @@ from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora import stored
 from rlhf_cli.models.lora.merge import Origin, adapted_layers
 from rlhf_cli.models.lora.plan import peft_targets, plan_lora, qualify_names, resumed_plan
-from rlhf_cli.models.lora.rows import restore_rows, row_tensors, take_rows
+from rlhf_cli.models.lora.rows import can_train_rows, restore_rows, row_tensors, take_rows
 from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_settings, adapter_shapes
 from rlhf_cli.models.save import save_tokenizer
 from rlhf_cli.models.save.base import model_folder, warn_on_failure
@@ -201,6 +201,18 @@ def adapter_size(shell: PreTrainedModel, lora: LoraConfig, start: str | None = N
     return score + sum(math.prod(shapes[name]) for name in trained if not name.startswith(towers))
 
 
+def needs_embedding_copies(
+    model: PreTrainedModel, lora: LoraConfig, train_vision: str, trained: Mapping[str, Sequence[int]] = {}
+) -> bool:
+    """Whether a new adapter learns new tokens in full copies of embeddings and head, and not in their rows alone.
+
+    The arguments are those of `add_lora`.
+    """
+    plan = resumed_plan(model, lora, train_vision, trained)
+    resumes_copies = any(".modules_to_save." in name for name in trained)
+    return resumes_copies or not can_train_rows(model, [*plan.modules, *plan.parameters])
+
+
 def add_lora(
     model: PreTrainedModel,
     lora: LoraConfig,
@@ -218,8 +230,8 @@ def add_lora(
         model: A causal LM or a sequence classifier.
         lora: Rank, scale, targets and variant.
         task_type: With SEQ_CLS, PEFT trains a copy of the head `score` in full and saves it with the adapter.
-        train_embeddings: Train embeddings and head in full and save them with the adapter, for new tokens. A new pad
-            token alone does not need this: no position attends to it, and grow_embeddings remakes its row.
+        train_embeddings: Train embeddings and head in full, as part of the adapter; see `needs_embedding_copies`.
+            A new pad token alone does not need this: no position attends to it, and grow_embeddings remakes its row.
         seed: Seed of the A matrices.
         train_vision: See model.train_vision.
         trained: The parameters of the checkpoint that will be loaded, if any.
@@ -442,5 +454,5 @@ def _tie_trained_copies(model: PeftModel) -> None:
     heads = wrapped_copies(head(model))[1:]
     embeddings = wrapped_copies(plain_model(model).get_input_embeddings())[1:]
     for ours, theirs in zip(heads, embeddings, strict=False):
-        if torch.equal(ours.weight, theirs.weight):
+        if ours.weight.is_meta or torch.equal(ours.weight, theirs.weight):
             ours.weight = theirs.weight

@@ -38,6 +38,13 @@ def can_add_rows(model: Any, layers: list[Any]) -> bool:
     return _fits_peft(model, layers) and not brings_weights and not has_peft_rows
 
 
+def can_train_rows(base: Any, adapted: Collection[str]) -> bool:
+    """Whether a new adapter of a causal LM, on the layers of these names, can hold rows of its embeddings and head."""
+    layers = _token_layers(base)
+    is_adapted = any(name.removesuffix(".weight") in layers for name in adapted)
+    return head(base) is not None and not is_adapted and _fits_peft(base, list(layers.values()))
+
+
 def declare_rows(model: Any) -> None:
     """Name the replaced rows of a PEFT model in its config, which is saved with the adapter."""
     plain = plain_model(model)

@@ -26,7 +26,7 @@ from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.start import Start, find_start, load_base, make_trainable, policy_config
 from rlhf_cli.training.run.model.stored_head import check_start, keep_score_scale
-from rlhf_cli.training.run.model.untrained_tokens import train_untrained_tokens
+from rlhf_cli.training.run.model.untrained_tokens import train_new_tokens, train_untrained_tokens
 from rlhf_cli.training.run.session import Run
 
 OPTIMIZER = "optimizer"  # a checkpoint's directory of trained parameters
@@ -107,6 +107,8 @@ def build_model(
     if settings.gradient_checkpointing:
         enable_gradient_checkpointing(model, settings.recomputed_fraction)
     model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
+    if config.lora.enabled and bundle.new_tokens:
+        train_new_tokens(model, settings.tokenizer.extra_tokens, bundle.tokenizer)
     if not config.HAS_SCORE_HEAD:
         train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
     _extend_forward(model, config, bundle, run)

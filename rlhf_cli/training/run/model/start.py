@@ -129,7 +129,7 @@ def make_trainable(
         start: What `base` was loaded from.
         say: Takes the report.
         num_tokens: Size of the tokenizer.
-        has_new_tokens: Whether this run adds tokens whose embeddings must be learned.
+        has_new_tokens: Whether this run adds tokens whose embeddings must be learned; see `train_new_tokens`.
         skips_unmatched_patterns: For a critic, which shares `model.trainable` with the policy but lacks its head.
     """
     settings = config.model
@@ -143,9 +143,10 @@ def make_trainable(
     sharding = sharded_loading(config.deepspeed, base.dtype)  # DoRA's initialization then gathers the base's weights
     if start.adapter is None:
         task: Literal["CAUSAL_LM", "SEQ_CLS"] = "SEQ_CLS" if is_classifier(base.config) else "CAUSAL_LM"
+        copies = has_new_tokens and lora.needs_embedding_copies(base, config.lora, settings.train_vision, start.trained)
         with sharding:
             return lora.add_lora(
-                base, config.lora, task, has_new_tokens, config.train.seed, settings.train_vision, start.trained
+                base, config.lora, task, copies, config.train.seed, settings.train_vision, start.trained
             )
     with sharding:
         model = lora.load_adapter(

@@ -69,6 +69,16 @@ def special_tokens_in(rows: TokenRows | ComparisonRows, tokenizer: Any) -> tuple
     return sorted(targets), sorted(seen - targets)
 
 
+def train_new_tokens(model: nn.Module, tokens: list[str], tokenizer: Any) -> None:
+    """Add the rows of the run's new tokens to its adapter, unless that has copies of the layers. All ranks call it."""
+    if not _is_frozen(head(model)):
+        return
+    ids = sorted(set(tokenizer.convert_tokens_to_ids(tokens)))
+    for group in _group_by_weight([plain_model(model).get_input_embeddings(), head(model)]):
+        _add_rows(group, ids)
+    declare_rows(model)
+
+
 def train_untrained_tokens(
     model: nn.Module,
     config: SupervisedConfig,
