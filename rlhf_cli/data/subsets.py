@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby, takewhile
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.data.parse.fields import as_text
-from rlhf_cli.data.prompts.sequence import Prompt
 from rlhf_cli.options.schema.options import public
+
+if TYPE_CHECKING:  # it imports numpy, which the CLI process avoids
+    from rlhf_cli.data.prompts.sequence import Prompt
 
 BENCHMARK_COLUMN = "benchmark"  # files of responses have it, so that a later stage knows a row's first file
 SUBSET_COLUMNS = ("subset", "category", "domain", "data_source")
