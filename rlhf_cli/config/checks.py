@@ -21,6 +21,7 @@ from rlhf_cli.data.read.scored_runs import selection_problem
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.node.llama_cpp import missing_tools
+from rlhf_cli.node.vllm import why_other_release
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.block import repeated_values
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
@@ -120,6 +121,10 @@ def check_request(
 def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> Problems:
     """Return the problems that do not keep a started run from resuming."""
     problems = Problems(pending)
+    generation = section_of(config, schema.WritingConfig)
+    python = generation.vllm.python_path if generation and generation.engine == "vllm" else None
+    if python and (why := why_other_release(python, allows_newer=True)):
+        problems.add("generation.engine", f"is vllm, but {why}")
     data = section_of(config, schema.DataConfig)
     if data is None or data.has_row_weights:  # the scores may be the weights
         return problems

@@ -11,11 +11,13 @@ from torch import nn
 from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.node.compilers import why_vllm_cannot_start
+from rlhf_cli.node.vllm import why_other_release
 from rlhf_cli.options.schema import EvaluateConfig, GenerateConfig, RlConfig, RolloutConfig
 from rlhf_cli.options.schema.stages.rl import beyond_vllm
 from rlhf_cli.rollout.builtin.sampler import open_slots
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.vllm.images import check_images, why_no_images
+from rlhf_cli.rollout.vllm.known_models import why_unknown
 
 EngineName = Literal["own", "vllm"]
 
@@ -87,10 +89,14 @@ def choose_engine(
         return "own", f"vLLM does not support {' and '.join(unsupported)}"
     if not python.is_file():
         return "own", f"vLLM is not installed: {python} does not exist (run `rlhf install-vllm`)"
-    if why := why_vllm_cannot_start(str(python)):
+    if why := why_other_release(python) or why_vllm_cannot_start(str(python)):
         return "own", why
     for processor in filter(None, processors):
         if why := why_no_images(config.generation.vllm, processor, has_gpu):
+            return "own", why
+    policies = [config.model.path] if isinstance(config, RlConfig) else config.frozen_policies.values()
+    for path in policies:
+        if why := why_unknown(python, str(path), getattr(config.model, "revision", None), any(processors)):
             return "own", why
     return "vllm", f"there is a GPU and vLLM is installed ({python})"
 

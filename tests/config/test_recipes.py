@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import importlib
 import re
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,7 +31,7 @@ def llama(hidden_size: int, layers: int, heads: int, intermediate_size: int, **m
     return LlamaConfig(hidden_size=hidden_size, pad_token_id=0, **shape, **more)
 
 
-ANY_VLLM = f"generation.vllm.python={sys.executable}"  # a dry run does not start it
+ANY_VLLM = "generation.vllm.python=/bin/true"  # a dry run only asks whether it knows the model
 TINY = tiny_config()
 LLAMA_1B = llama(2048, 22, 32, 5632, num_key_value_heads=4)
 LLAMA_7B = llama(4096, 32, 32, 11008)

@@ -35,6 +35,7 @@ from rlhf_cli.rollout.vllm.weights import tied_head_name
 from tests.support.generation import generate_all
 from tests.support.image_families import our_processor, plain_processor, write_image, write_image_model
 from tests.support.image_vllm import check_greedy_responses
+from tests.support.installed_vllm import write_planned_python
 from tests.support.rl_cases import COMMON, function
 from tests.support.stage_cases import run_stage
 from tests.support.stand_in_vllm import ForkedServer, write_python
@@ -265,7 +266,7 @@ def test_install_vllm_keeps_a_torchvision_that_imports(imports, is_emptied, is_r
 def test_auto_chooses_the_built_in_engine_where_vllm_cannot_read_the_images(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # or the stand-in for Python would need build tools
     processor = our_processor(write_image_model(tmp_path, "qwen3_vl"))
-    python = python_that_exits(tmp_path / "python", 1)
+    python = write_planned_python(tmp_path / "python")
     words = [f"model.path={tmp_path}", "data.path=prompts.jsonl", "generation.engine=auto"]
     config = compose_stage("generate", [*words, f"generation.vllm.python={python}"]).config
     assert choose_engine(config, True, [None])[0] == "vllm"

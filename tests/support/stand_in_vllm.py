@@ -37,7 +37,10 @@ def write_python(path: Path) -> Path:
 def install() -> None:
     """Make `import vllm` find what is here."""
     vllm = types.ModuleType("vllm")
-    vllm.__dict__.update(LLM=LLM, SamplingParams=types.SimpleNamespace)
+    registry = types.SimpleNamespace(get_supported_archs=lambda: {"LlamaForCausalLM"})
+    vllm.__dict__.update(LLM=LLM, EngineArgs=object, ModelRegistry=registry, SamplingParams=types.SimpleNamespace)
+    configs = types.ModuleType("vllm.transformers_utils.config")
+    configs.__dict__.update(get_config=get_config)
     sampling = types.ModuleType("vllm.sampling_params")
     sampling.__dict__.update(RequestOutputKind=types.SimpleNamespace(FINAL_ONLY="final"))
     loader = types.ModuleType("vllm.model_executor.model_loader")
@@ -46,7 +49,15 @@ def install() -> None:
     engine.__dict__.update(FinishReason=types.SimpleNamespace(ABORT="abort"))
     inputs = types.ModuleType("vllm.multimodal.inputs")
     inputs.__dict__.update(PlaceholderRange=types.SimpleNamespace)
-    sys.modules |= {module.__name__: module for module in (vllm, sampling, loader, engine, inputs)}
+    sys.modules |= {module.__name__: module for module in (vllm, configs, sampling, loader, engine, inputs)}
+
+
+def get_config(model, trust_remote_code):
+    """Its transformers is older than Qwen3."""
+    config = types.SimpleNamespace(**json.loads(Path(model, "config.json").read_text()))
+    if config.model_type == "qwen3":
+        raise ValueError("The checkpoint has model type `qwen3`,\nwhich is not recognized")
+    return config
 
 
 class ForkedServer:

@@ -232,6 +232,7 @@ def _environment(python: Path, ranks: Ranks, group: list[Member]) -> dict[str, s
         "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the scheduler runs in the server's process
         "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # forked workers would keep the ranks' sockets open
         "VLLM_LOGGING_LEVEL": os.environ.get("VLLM_LOGGING_LEVEL", "WARNING"),
+        "VLLM_MAX_STOP_STRINGS": str(2**20),  # vLLM 0.36 rejects more than 4 by default
         "VLLM_NO_USAGE_STATS": "1",
         "HF_HUB_OFFLINE": "1",
     }

@@ -163,8 +163,10 @@ class Server:
 
     def start(self, images: dict[str, Any] | None = None, **arguments: Any) -> None:
         """Construct `vllm.LLM` with `arguments`. In a run with images, `images` are the arguments of ImagePrompts."""
-        from vllm import LLM
+        from vllm import LLM, EngineArgs
 
+        if hasattr(EngineArgs, "enable_extensible_kv_cache"):  # the memory plan assumes a cache of fixed size
+            arguments.setdefault("enable_extensible_kv_cache", False)
         register_loader()
         if images is not None:
             self.images = ImagePrompts(**images)
@@ -363,9 +365,12 @@ def load_in_worker(worker: Any, files: list[str], tied_head: str | None) -> list
                         yield name, opened.get_tensor(name)
 
     def load_and_record(weights: Any) -> Any:
+        sinks: dict[str, Any] = {}
         if type(model).__name__ == "GptOssForCausalLM":
-            weights = through_gpt_oss_loaders(model, weights)
+            weights = through_gpt_oss_loaders(weights, sinks)
         loaded = load_weights(weights)
+        if sinks:
+            load_lost_sinks(model, sinks)
         if loaded is None:
             raise ValueError(f"{type(model).__name__} does not report which weights it has loaded")
         lost = lost_parameters(model)
@@ -400,19 +405,29 @@ def lost_parameters(model: Any) -> set[str]:
     return {name for name, layer in layers.items() if not get_layerwise_info(layer).load_numel}
 
 
-def through_gpt_oss_loaders(model: Any, weights: Iterator[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
-    """vLLM 0.32 would lose gpt-oss's sinks and stacked experts; see `lost_parameters`. It keeps single experts."""
-    from vllm.distributed import get_tensor_model_parallel_rank
+def through_gpt_oss_loaders(weights: Iterator[tuple[str, Any]], sinks: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """vLLM 0.32 would lose gpt-oss's stacked experts; see `lost_parameters`. It keeps single experts.
 
+    Args:
+        sinks: Receives the attention sinks, by their names in vLLM.
+    """
     for name, tensor in weights:
         if name.endswith(".sinks"):
-            sinks = model.get_parameter(name.replace(".self_attn.", ".attn."))
-            sinks.weight_loader(sinks, tensor.split(len(sinks))[get_tensor_model_parallel_rank()])
+            sinks[name.replace(".self_attn.", ".attn.")] = tensor
         if ".experts." in name:
             for number, expert in enumerate(tensor):
                 yield name.replace(".experts.", f".experts.{number}."), expert
         else:
             yield name, tensor
+
+
+def load_lost_sinks(model: Any, sinks: dict[str, Any]) -> None:
+    """vLLM 0.32 loses gpt-oss's sinks. A release that loads them itself also takes the worker's shard itself."""
+    from vllm.distributed import get_tensor_model_parallel_rank
+
+    for name in sinks.keys() & lost_parameters(model):
+        parameter = model.get_parameter(name)
+        parameter.weight_loader(parameter, sinks[name].split(len(parameter))[get_tensor_model_parallel_rank()])
 
 
 def pack_cpu_experts(model: Any) -> None:

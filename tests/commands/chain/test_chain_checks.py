@@ -17,6 +17,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.training.plan.disk import DiskUse, Peak
 from tests.support import ROOT
 from tests.support.dry_run_inputs import write_model
+from tests.support.installed_vllm import write_planned_python
 
 TINY = ["conf=conf/chain.yaml", "size=tiny"]
 
@@ -167,7 +168,7 @@ def test_the_size_for_8_gpus_is_planned_from_a_config_alone(has_vllm, new_projec
     monkeypatch.setenv("RLHF_VLLM", str(new_project / "vllm"))
     if has_vllm:
         Path("vllm/bin").mkdir(parents=True)
-        Path("vllm/bin/python").symlink_to(sys.executable)
+        write_planned_python(Path("vllm/bin/python"))
     monkeypatch.setattr("shutil.disk_usage", lambda path: mock.Mock(free=420 * 2**30))  # enough for each stage alone
     qwen3_8b = Qwen3Config(intermediate_size=12288, num_hidden_layers=36, num_key_value_heads=8)
     write_model(Path("base"), qwen3_8b)

@@ -3,7 +3,6 @@
 import importlib
 import io
 import re
-import sys
 from contextlib import redirect_stdout
 
 import pytest
@@ -21,6 +20,7 @@ from rlhf_cli.options.schema.effects import neutral_options
 from rlhf_cli.training.plan import choice, disk, fit
 from tests.support.dry_run_inputs import write_model
 from tests.support.families import FAMILIES, family_config
+from tests.support.installed_vllm import write_planned_python
 
 GIB = 2**30
 WIDE = {"num_hidden_layers": 4, "hidden_size": 8192, "intermediate_size": 28672, "num_attention_heads": 64}
@@ -143,8 +143,9 @@ def test_an_option_that_the_model_rejects_is_not_chosen(planned, inputs, monkeyp
     assert {"model.gradient_checkpointing=false", "model.tiled_mlp=true"} <= set(chosen(planned(SFT, 2)).split())
 
 
-def test_auto_takes_the_builtin_engine_only_where_no_plan_has_room_for_vllm(planned):
-    command = f"grpo {RL} lora=r16 {UNSPLIT} generation.engine=auto generation.vllm.python={sys.executable}"
+def test_auto_takes_the_builtin_engine_only_where_no_plan_has_room_for_vllm(planned, tmp_path):
+    python = write_planned_python(tmp_path / "python")
+    command = f"grpo {RL} lora=r16 {UNSPLIT} generation.engine=auto generation.vllm.python={python}"
     assert "generation.engine=own" in chosen(planned(f"{command} deepspeed=zero2", 15))
     assert "by vLLM" in planned(command, 15)
 

@@ -20,6 +20,7 @@ from rlhf_cli.stages.raft.plan import describe as describe_raft
 from rlhf_cli.training.plan.rl.dry_run import describe_batch
 from rlhf_cli.training.plan.rl.memory import Estimate
 from tests.support.dry_run_inputs import BUNDLE, adapter_only
+from tests.support.installed_vllm import write_planned_python
 from tests.support.ppo_models import ppo_config, write_policy_run, write_reward_run
 
 BLOCK = 4 * 4096**2 + 3 * 4096 * 11008 + 2 * 4096
@@ -133,7 +134,8 @@ def test_which_engine_auto_is(tmp_path: Path, monkeypatch) -> None:
         return "{}, since {}".format(*choose_engine(ppo_config(tmp_path, [{"path": "rm"}], **settings), has_gpu))
 
     assert chosen().startswith(f"own, since vLLM is not installed: {python}")
-    python.touch()
+    write_planned_python(python)
+    LlamaConfig().save_pretrained(tmp_path)
     assert chosen().startswith("vllm, ")
     assert chosen(model={"trust_remote_code": True}) == "own, since vLLM does not support model.trust_remote_code"
     assert chosen(has_gpu=False) == "own, since there is no GPU"

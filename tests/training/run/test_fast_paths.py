@@ -34,6 +34,7 @@ from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.out_of_memory import read_failures, record_failure
 from tests.support import ROOT, rollout_cases, simulated_gpu
 from tests.support.flash_stand_in import require_varlen, varlen_on_cpu
+from tests.support.installed_vllm import write_planned_python
 from tests.support.quick_rank import be_quick_rank
 from tests.support.ranks import fork_context
 from tests.support.rl_cases import Runs
@@ -70,7 +71,7 @@ def test_it_can_be_added_to_a_command_that_asks_for_fast_paths():
 
 def test_auto_is_the_built_in_engine(ppo, tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # or the stand-in for Python would need build tools
-    (tmp_path / "python").touch()
+    write_planned_python(tmp_path / "python")
     auto = ppo.words("generation.engine=auto", f"generation.vllm.python={tmp_path / 'python'}")
     assert choose_engine(compose_stage("ppo", auto).config, has_gpu=True)[0] == "vllm"
     assert choose_engine(compose_stage("ppo", [*auto, OFF]).config, has_gpu=True) == ("own", OFF)
