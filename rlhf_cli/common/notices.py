@@ -59,7 +59,7 @@ class Kind(NamedTuple):
 KINDS = {
     "eval_leakage": Kind(RESULT, CHECK, "Most training rows share a prompt or a response with a held-out row.", True),
     "inherited_leakage": Kind(RESULT, CHECK, "An earlier stage trained on held-out rows."),
-    "overlong_rows": Kind(RESULT, CHECK, "At least 5% of a dataset's rows were too long, or were skipped as bad."),
+    "overlong_rows": Kind(RESULT, CHECK, "Rows exceeded the context length, or at least 5% were too long or bad."),
     "unused_path": Kind(WARNING, CHECK, "Training or evaluation does not use a file, a split, or the new rows."),
     "cell_types": Kind(RESULT, CHECK, "Your code gets a table's cells in types that it may not expect."),
     "data_changed": Kind(RESULT, EVENT, "The data changed when the run was resumed."),

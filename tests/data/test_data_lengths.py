@@ -8,13 +8,16 @@ import numpy as np
 import pytest
 from transformers import LlamaConfig
 
+from rlhf_cli.common import notices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import pack_length
+from rlhf_cli.data.prepare.comparisons import prepare_comparisons
+from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.distributed.process import RankProcess, StopListener
-from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.options.schema import DataConfig
+from rlhf_cli.errors import ConfigError, DataError, ModelError
+from rlhf_cli.options.schema import DataConfig, PreferenceDataConfig, PromptDataConfig
 from rlhf_cli.options.schema.options import AutoLength
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.training.run.automatic import start_dry_run
@@ -35,16 +38,16 @@ def resolved(stage, *overrides):
 
 
 @pytest.mark.parametrize("stage", ["sft", "rm", "dpo"])
-def test_sequences_may_fill_the_context_up_to_the_cap(tmp_path, stage):
+def test_sequences_may_fill_the_context(tmp_path, stage):
     assert resolved(stage, f"model.path={model(tmp_path, 128)}").data.max_length == 128
-    assert resolved(stage, f"model.path={model(tmp_path, 131072)}").data.max_length == 8192
+    assert resolved(stage, f"model.path={model(tmp_path, 131072)}").data.max_length == 131072
     assert resolved(stage, f"model.path={model(tmp_path, 128)}", "data.max_length=64").data.max_length == 64
 
 
 @pytest.mark.parametrize(
     ("stage", "context", "overrides", "prompt", "response"),
     [
-        ("grpo", 32768, [], 4096, 2048),
+        ("grpo", 32768, [], 30720, 2048),
         ("grpo", 1024, [], 512, 512),
         ("grpo", 1024, ["data.max_prompt_length=100"], 100, 924),
         ("grpo", 1024, ["generation.max_new_tokens=24"], 1000, 24),
@@ -54,7 +57,7 @@ def test_sequences_may_fill_the_context_up_to_the_cap(tmp_path, stage):
         ("ppo", 1024, [], 768, 256),
         ("ppo", 1024, ["generation.max_new_tokens=auto"], 512, 512),
         ("ppo", 1024, ["generation.length_sampler=[8,24]"], 1000, 24),
-        ("raft", 32768, [], 4096, 2048),
+        ("raft", 32768, [], 30720, 2048),
     ],
 )
 def test_prompt_and_response_share_the_context(tmp_path, stage, context, overrides, prompt, response):
@@ -120,6 +123,40 @@ def test_losing_a_large_fraction_is_a_warning(tmp_path, short_rows, prefix):
         assert lines[-1].startswith(prefix)
         for part in (f"2 of {short_rows + 2} rows", "data.max_length=20", "1 dropped and 1 truncated", "52 tokens"):
             assert part in lines[-1]
+
+
+def read_with_long_rows(tmp_path, kind, num_long, limit, **options):
+    """The statistics of 20 rows, of which some have over 50 tokens."""
+    prompts = ["1" * 50] * num_long + ["1"] * (20 - num_long)
+    columns = {"sft": {"response": "2"}, "dpo": {"chosen": "2", "rejected": "3"}, "prompts": {}}[kind]
+    keys = data_keys(tmp_path, [{"prompt": prompt} | columns for prompt in prompts], **options)
+    keys["cache_dir"] = str(tmp_path / "cache")
+    if kind == "prompts":
+        return prepare_prompts(PromptDataConfig(max_prompt_length=limit, **keys), TOKENIZER, TEMPLATES["none"], str)
+    read, config = (prepare_text, DataConfig) if kind == "sft" else (prepare_comparisons, PreferenceDataConfig)
+    return read(config(max_length=limit, **keys), TOKENIZER, "digest", TEMPLATES["none"], str)
+
+
+@pytest.mark.parametrize("kind", ["sft", "dpo", "prompts"])
+def test_a_row_beyond_the_context_is_dropped_and_counted_in_the_closing_lines(tmp_path, kind):
+    record_notices()
+    (info,) = read_with_long_rows(tmp_path, kind, 1, AutoLength(40)).info
+    assert (info["kept"], info["overlong"]) == (19, {})
+    (closing,), _ = notices.handler.closing_notices()
+    assert "1 of 20 rows" in closing.recap
+
+
+@pytest.mark.parametrize("kind", ["sft", "dpo", "prompts"])
+def test_over_5_percent_beyond_the_context_need_an_option(tmp_path, kind):
+    assert read_with_long_rows(tmp_path, kind, 2, AutoLength(40), overlong="drop").info[0]["kept"] == 18
+    assert read_with_long_rows(tmp_path, kind, 2, 40).info[0]["kept"] == 18
+    with pytest.raises(DataError, match=r"2 of 20 rows.* 40 tokens.*data\.overlong=drop.*data\.max_"):
+        read_with_long_rows(tmp_path, kind, 2, AutoLength(40))
+
+
+def test_a_run_that_has_stored_overlong_auto_keeps_truncating(tmp_path):
+    rows = [{"prompt": "1", "response": "2" * 50}]
+    assert prepare(tmp_path, rows, max_length=AutoLength(40), overlong="auto").train.lengths.tolist() == [40]
 
 
 def test_a_length_beyond_the_context_is_rejected_before_the_data_is_read(tmp_path):

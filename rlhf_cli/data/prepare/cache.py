@@ -24,6 +24,7 @@ from rlhf_cli.data.render.builtin_templates import Template
 from rlhf_cli.data.render.clock import printed_times
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import ComparisonDataConfig, LearningSourceConfig, SourceConfig
+from rlhf_cli.options.schema.data import TextDataConfig
 from rlhf_cli.options.schema.options import AUTO
 
 INFO = "info.json"
@@ -46,6 +47,10 @@ Entry = tuple[dict[str, Any], dict[str, Columns]]
 def token_settings(data: SourceConfig) -> dict[str, Any]:
     """Return the options that determine the tokens of a file."""
     settings = {name: value for name, value in vars(data).items() if name not in BESIDE_TOKENS}
+    if isinstance(data, TextDataConfig):
+        settings["overlong"] = data.overlong_mode
+    elif "overlong" in settings:
+        settings["overlong"] = settings["overlong"] or "drop"
     if settings.get("allow_missing_prompt"):  # as before the option existed, so that those digests stay the same
         del settings["allow_missing_prompt"]
     if not data.has_row_weights:  # likewise

@@ -176,7 +176,7 @@ def fit_sequences(
     limit = sequence_limit(data)
     is_long = exceeds(example, limit)
     num_first = limit - num_last
-    if is_long and (data.overlong == "drop" or num_first < 1 or cuts_images(example, num_first)):
+    if is_long and (data.overlong != "truncate" or num_first < 1 or cuts_images(example, num_first)):
         return OVERLONG
 
     def fit(values: np.ndarray) -> np.ndarray:

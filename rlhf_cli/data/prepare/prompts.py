@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -49,7 +50,6 @@ from rlhf_cli.data.render.tokenize import OVERLONG, Encoder, encode_pieces, make
 from rlhf_cli.data.rows import RowColumns, RowError, original_row
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig
-from rlhf_cli.options.schema.data import MAX_PROMPT_LENGTH
 from rlhf_cli.options.schema.options import AUTO, AutoLength, known_length
 
 log = logging.getLogger(__name__)
@@ -159,7 +159,7 @@ def prepare_prompts(
     has_evaluation = bool(eval_sources or data.validation_split_percentage)
     if has_evaluation and not eval_prompts:
         raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
-    report_stats(infos, report, "data.max_prompt_length", reader.limit)
+    report_stats(infos, report, data, "data.max_prompt_length", reader.limit)
     check_marks(data, template, infos)
     if tools is not None:
         report_types(infos, "the environment")
@@ -365,8 +365,8 @@ class PromptReader:
 
     @property
     def limit(self) -> int:
-        """`data.max_prompt_length`. If no model has resolved "auto", only the cap applies."""
-        return known_length(self.data.max_prompt_length, AutoLength(MAX_PROMPT_LENGTH))
+        """`data.max_prompt_length`. If no model has resolved "auto", there is no limit."""
+        return known_length(self.data.max_prompt_length, AutoLength(sys.maxsize))
 
     def open_cached(self) -> tuple[StoredPrompts, TableInfo, Path | None] | None:
         """What `read` returned for the same inputs, if the cache has it intact."""
@@ -483,7 +483,7 @@ class PromptReader:
     def _fit(self, truncated: set[int], example: Example) -> list[Tokens] | str:
         ((ids, trained),) = example.sequences
         if exceeds(example, self.limit):
-            if self.data.overlong == "drop" or example.spans:
+            if self.data.overlong != "truncate" or example.spans:
                 return OVERLONG
             example.source.stats.overlong["truncate"] += 1
             truncated.add(example.number)

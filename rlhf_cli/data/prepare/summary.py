@@ -16,6 +16,7 @@ from rlhf_cli.data.render.loss_mask import HARMLESS_NOTES
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, SourceConfig, TrainingSourceConfig, flatten, to_dict
+from rlhf_cli.options.schema.data import MAX_OVERLONG
 from rlhf_cli.options.schema.options import AutoLength
 
 LARGE_FRACTION = 0.05  # of a source's rows; losing more to the length limit, or as bad rows, is a warning
@@ -35,8 +36,13 @@ Report = Callable[[str], None]
 Info = dict[str, Any]  # see Source.as_info
 
 
-def report_stats(infos: Sequence[Info], report: Report, key: str, limit: int) -> None:
-    """Print a line for each source, and its warnings. `key` is the option that holds the length `limit`."""
+def report_stats(infos: Sequence[Info], report: Report, data: Any, key: str, limit: int) -> None:
+    """Print a line for each source, and its warnings. `key` is the option of `data` that holds the length `limit`.
+
+    Raises:
+        DataError: Too many rows exceed a limit that the user has not set.
+    """
+    is_unasked = isinstance(limit, AutoLength) and data.overlong is None
     for info in infos:
         for warning in info.get("warnings", ()):
             notify("suspect_data", warning)
@@ -51,8 +57,30 @@ def report_stats(infos: Sequence[Info], report: Report, key: str, limit: int) ->
         for note, count in info.get("template_notes", {}).items():
             tell = report if note in HARMLESS_NOTES else partial(notify, "suspect_data")
             tell(f"data: {info['path']}: {count} rows: {note}")
-        _report_overlong(info, report, key, limit)
+        if not is_unasked:
+            _report_overlong(info, report, key, limit)
         warn_of_skipped_rows(info)
+    if is_unasked:
+        _check_rows_beyond_context(infos, report, key, limit)
+
+
+def _check_rows_beyond_context(infos: Sequence[Info], report: Report, key: str, limit: int) -> None:
+    """Count them in the closing lines, or raise DataError if they are too many."""
+    dropped = sum(info["dropped"].get(OVERLONG, 0) for info in infos)
+    if not dropped:
+        return
+    total = sum(info["rows"] for info in infos)
+    longest = max(info.get("longest", 0) for info in infos)
+    problem = f"{dropped} of {total} rows ({dropped / total:.1%}) exceed the {limit} tokens that the model's context"
+    problem += f" length allows them, and the longest has {longest}"
+    if dropped > MAX_OVERLONG * total:
+        raise DataError(
+            f"data.path: {problem}. Use a model with a longer context, or set data.overlong=drop or"
+            f" data.overlong=truncate, or a limit of your own in {key}"
+        )
+    line = f"{problem}; they were dropped"
+    report(f"data: {line}")
+    notify("overlong_rows", line, defer=True)
 
 
 def warn_of_skipped_rows(info: Info) -> None:

@@ -6,6 +6,7 @@ of cache.py; `load_tokens` opens it. comparisons.py takes the same path with its
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -35,7 +36,7 @@ from rlhf_cli.data.render.images import truncated
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import DataConfig, TrainingSourceConfig
-from rlhf_cli.options.schema.data import DEFAULT_WINDOW, MAX_SEQUENCE_LENGTH, WEIGHT
+from rlhf_cli.options.schema.data import DEFAULT_WINDOW, WEIGHT
 from rlhf_cli.options.schema.options import AutoLength, known_length
 
 CACHE_VERSION = 1  # of the columns in an entry
@@ -61,8 +62,8 @@ class PreparedText(NamedTuple):
 
 
 def sequence_limit(data: TrainingSourceConfig) -> int:
-    """Return `data.max_length`. If no model has resolved "auto", only the cap applies."""
-    return known_length(data.max_length, AutoLength(MAX_SEQUENCE_LENGTH))
+    """Return `data.max_length`. If no model has resolved "auto", there is no limit."""
+    return known_length(data.max_length, AutoLength(sys.maxsize))
 
 
 def prepare_text(
@@ -102,9 +103,11 @@ def _fit(data: DataConfig, example: Example) -> list[Tokens] | str:
     """Apply `data.overlong` to the sequences of a row, of which a conversation may have one per turn."""
     (text,) = example.texts
     limit = sequence_limit(data)
-    overlong = data.overlong
-    if overlong == "auto":
-        overlong = "truncate" if isinstance(text, rows.DialogueRow | rows.TokenizedRow) else "split"
+    mode = data.overlong_mode
+    if isinstance(text, rows.DialogueRow | rows.TokenizedRow):
+        overlong = "truncate" if mode == "auto" else mode or "drop"
+    else:
+        overlong = "split" if mode == "auto" else mode or "split"
     if isinstance(limit, AutoLength) and overlong == "split" and isinstance(text, rows.TextRow) and text.document:
         limit = min(limit, DEFAULT_WINDOW)  # a whole file has no length of its own to follow
     is_long = exceeds(example, limit)
@@ -281,7 +284,7 @@ def load_tokens(
             raise nothing_left("nothing is left to evaluate on", info["eval"] or info["train"], data)
         if not eval_paths(data):
             held_out = _entries_of_rows(columns, np.arange(start, len(columns["sources"])))
-    report_stats(infos, report, data.LENGTH_KEY, sequence_limit(data))
+    report_stats(infos, report, data, data.LENGTH_KEY, sequence_limit(data))
     if data.LENGTH_KEY:  # otherwise the options that the warnings name do not apply
         report_mixture(data, infos, trained, held_out, np.repeat(entries, train.repeats), report)
     _report_unused_columns(infos, report)

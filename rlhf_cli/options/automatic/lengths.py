@@ -26,12 +26,13 @@ from rlhf_cli.options.automatic.facts import (
 )
 from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schema import EvaluateConfig, GenerateConfig, RlConfig, SftConfig, SupervisedConfig
-from rlhf_cli.options.schema.data import DEFAULT_WINDOW, MAX_PROMPT_LENGTH, MAX_RESPONSE_LENGTH, MAX_SEQUENCE_LENGTH
+from rlhf_cli.options.schema.data import DEFAULT_WINDOW
 from rlhf_cli.options.schema.options import known_length
 
 SEQUENCE = "data.max_length"
 PROMPT = "data.max_prompt_length"
 RESPONSE = "generation.max_new_tokens"
+MAX_RESPONSE_LENGTH = 2048
 SHORT_LIMIT = 128  # for a policy that does not end its responses
 NUM_TRIALS = 32  # responses on which a policy is measured
 LEAST_TRIAL_LIMIT = 512  # five chat models' median responses to AlpacaEval have 295 to 470 tokens
@@ -70,8 +71,7 @@ class Trials:
 
 
 def choose_sequence_limit(inputs: Inputs) -> ChosenValues:
-    reason = f"the model's context length, up to {MAX_SEQUENCE_LENGTH}"
-    return ChosenValues({SEQUENCE: min(MAX_SEQUENCE_LENGTH, inputs[CONTEXT])}, reason)
+    return ChosenValues({SEQUENCE: inputs[CONTEXT]}, "the model's context length")
 
 
 def restate_window(inputs: Inputs) -> ChosenValues:
@@ -93,7 +93,7 @@ def share_context(inputs: Inputs) -> ChosenValues:
     ):
         response = readable_response(inputs[REWARD_CONTEXT])
         reason = f"a reward model has to read the whole response in its {inputs[REWARD_CONTEXT]} tokens"
-    prompt = known_length(inputs[PROMPT], min(MAX_PROMPT_LENGTH, context - response))
+    prompt = known_length(inputs[PROMPT], context - response)
     if min(prompt, response) < 1:
         key, length, other = (RESPONSE, response, "prompt") if prompt < 1 else (PROMPT, prompt, "response")
         raise ConfigError(Problem(key, f"{length} leaves no room for a {other} in the model's context of {context}"))
@@ -173,7 +173,7 @@ SEQUENCE_LIMIT = AutomaticRule(
     "sequence_limit",
     SupervisedConfig,
     Phase.START,
-    {SEQUENCE: f"the model's context length, up to {MAX_SEQUENCE_LENGTH}"},
+    {SEQUENCE: "the model's context length"},
     reads=(CONTEXT,),
     choose=choose_sequence_limit,
     stored_in="lengths",
@@ -193,7 +193,7 @@ CONTEXT_SHARES = AutomaticRule(
     RlConfig | GenerateConfig | EvaluateConfig,
     Phase.START,
     {
-        PROMPT: f"what the context length leaves after the response, up to {MAX_PROMPT_LENGTH}",
+        PROMPT: "what the context length leaves after the response",
         RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or less to fit the context of the policy or a reward model",
     },
     reads=(PROMPT, RESPONSE, CONTEXT, REWARD_CONTEXT, IS_MEASURED, LENGTH_SAMPLER, GIVEN_RESPONSES),

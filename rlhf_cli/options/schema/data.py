@@ -5,12 +5,21 @@ from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.options.schema.options import FloatOrAuto, Length, Names, Options, Unset, UnsetFloat, opt, section, unread
+from rlhf_cli.options.schema.options import (
+    AUTO,
+    AutoLength,
+    FloatOrAuto,
+    Length,
+    Names,
+    Options,
+    Unset,
+    UnsetFloat,
+    opt,
+    section,
+    unread,
+)
 
-# The most that "auto" allows, if the model's context length permits it.
-MAX_SEQUENCE_LENGTH = 8192
-MAX_PROMPT_LENGTH = 4096
-MAX_RESPONSE_LENGTH = 2048
+MAX_OVERLONG = 0.05  # the fraction of the rows that an automatic length limit may drop
 DEFAULT_WINDOW = 512  # with "auto": tokens in a window of a .txt file, and at least in a packed sequence
 
 DataFormat = Literal["auto", "text_only", "text2text", "conversation", "paired", "ranked", "labelled", "prompts", "hh"]
@@ -24,6 +33,7 @@ AUTO_SPLIT_HELP = (
     "auto = a sample of 10 to 20%, at most 2,000 rows, unless there are under 50 rows or separate evaluation data"
 )
 SPLIT_HELP = f"percentage of the rows to hold out for evaluation, taken from the end; {AUTO_SPLIT_HELP}"
+OVERLONG_HELP = f"null = drop it, but stop if an automatic limit drops over {MAX_OVERLONG:.0%} of the rows"
 WEIGHTS_HELP = "mixing weights, one per path: how often an epoch sees its rows (0.5 = half of them, 2 = each twice)"
 
 
@@ -226,10 +236,17 @@ class TextDataConfig(TokenSourceConfig):
         "auto", "loss mask; auto = the responses of a conversation, all of a plain text, and a tokenized row's own mask"
     )
     packing: bool = opt(False, "pack several short rows into one sequence, without attention between them")
-    overlong: Literal["auto", "drop", "truncate", "split"] = opt(
-        "auto", "what to do with a row over max_length; auto = split plain text into windows, truncate other rows"
+    overlong: Literal["auto", "drop", "truncate", "split"] | None = opt(
+        None,
+        "what to do with a row over max_length; auto = split plain text into windows, truncate other rows;"
+        f" {OVERLONG_HELP}; plain text, and any row under a limit that you set, is then treated as with auto",
     )
     filters: FilterConfig = section(FilterConfig, "filters for code and web text")
+
+    @property
+    def overlong_mode(self) -> str | None:
+        """`overlong`; None if it and the limit are unset, so that no row may be truncated."""
+        return self.overlong or (None if self.max_length == AUTO or isinstance(self.max_length, AutoLength) else AUTO)
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
@@ -249,8 +266,8 @@ class PromptSourceConfig(TemplatedSourceConfig):
         "maximum prompt length in tokens",
         ge=1,
     )
-    overlong: Literal["drop", "truncate"] = opt(
-        "drop", "drop a prompt over max_prompt_length, or truncate it from the left"
+    overlong: Literal["drop", "truncate"] | None = opt(
+        None, f"drop a prompt over max_prompt_length, or truncate it from the left; {OVERLONG_HELP}"
     )
     prompt_tokens: int = opt(16, "length of the prompts taken from a .txt file, one at the start of each line", ge=1)
     deduplicate: bool = opt(False, "drop exact duplicates of a prompt")
@@ -305,8 +322,10 @@ class PreferenceDataConfig(TrainingSourceConfig):
     format: Literal["auto", "paired", "ranked", "hh"] = opt(
         "auto", "pairs (paired, or hh for transcripts) or rankings; auto = detect it from the column names"
     )
-    overlong: Literal["drop", "truncate"] = opt(
-        "drop", "drop a row that has a sequence over max_length, or truncate it from the right; only rm keeps its EOS"
+    overlong: Literal["drop", "truncate"] | None = opt(
+        None,
+        "drop a row that has a sequence over max_length, or truncate it from the right, where only rm keeps its EOS;"
+        f" {OVERLONG_HELP}",
     )
 
 

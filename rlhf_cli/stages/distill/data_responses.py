@@ -12,6 +12,7 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.prompts.sequence import LazyPrompts
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import DataConfig, DistillConfig, LearningSourceConfig
+from rlhf_cli.options.schema.options import AutoLength
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 
 
@@ -36,11 +37,10 @@ def text_settings(config: DistillConfig) -> DataConfig:
     shared = [field.name for field in fields(LearningSourceConfig)] + ["weights", "deduplicate", "cache_dir"]
     values = {name: getattr(config.data, name) for name in shared}
     values["validation_split_percentage"] = float(config.data.validation_split_percentage)  # SFT's auto differs
-    return _RowSettings(
-        max_length=config.data.max_prompt_length + config.generation.max_new_tokens,
-        overlong=config.data.overlong,
-        **values,
-    )
+    length = config.data.max_prompt_length + config.generation.max_new_tokens
+    if isinstance(config.data.max_prompt_length, AutoLength) and config.data.overlong is None:
+        return _RowSettings(max_length=AutoLength(length), **values)
+    return _RowSettings(max_length=length, overlong=config.data.overlong or "drop", **values)
 
 
 def prompts_of(text: PreparedText, config: DistillConfig, bundle: TokenizerBundle) -> PreparedPrompts:
