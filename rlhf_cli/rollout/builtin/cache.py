@@ -83,6 +83,12 @@ class InPlaceLayer(DynamicLayer):
             self.keys = self._rearrange(self.keys, used)
             self.values = self._rearrange(self.values, used)
 
+    def widen(self) -> None:
+        """Take the window's greater number of columns in new memory."""
+        if self.is_initialized:
+            self.keys = self._widened(self.keys)
+            self.values = self._widened(self.values)
+
     def update(self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
         """Take in (prompts, K, P, D) with padding, or a new column (n, K, 1, D); returns what attention may see."""
         if not self.is_initialized:
@@ -105,6 +111,11 @@ class InPlaceLayer(DynamicLayer):
 
     def _allocate(self, states: Tensor) -> Tensor:
         return self._view(states.new_zeros(1, states.shape[1], self.window.capacity, states.shape[3]))
+
+    def _widened(self, buffer: Tensor) -> Tensor:
+        wider = self._allocate(buffer)
+        wider[:, :, : buffer.shape[2]] = buffer
+        return wider
 
     def _view(self, buffer: Tensor) -> Tensor:
         """View the start of a buffer's storage as a contiguous (R, K, C, D) of the window's shape."""

@@ -43,6 +43,7 @@ from rlhf_cli.rollout.builtin.states import StateLayer, in_place_layers
 PREFILL_TOKENS = {"cpu": 512, "cuda": 16384}
 # Steps of a CUDA graph read a multiple of so many columns. Each graph costs about two steps to make.
 GRAPH_COLUMNS = 128
+FIRST_COLUMNS = 1024  # of a cache that grows on demand
 GRAPH_ROUNDING = 0.02  # of the largest logit, between a graph and the same step without: kernels may differ
 
 log = logging.getLogger(__name__)
@@ -146,6 +147,23 @@ class InPlaceDecoder:
         self._mask_is_final, self._takes_final_mask = False, takes_final_mask(model, num_columns)
         self._device_starts = self._device_shifts = self._columns = torch.arange(num_columns, device=self.device)
         self._takes_positions = "position_ids" in inspect.signature(model.forward).parameters
+        self._most_columns = 0  # to which the cache may grow
+
+    def grow_on_demand(self) -> None:
+        """Before the first prefill: allocate columns only as the rows come to need them."""
+        window = self.window
+        self._most_columns = window.num_columns
+        window.num_columns = min(window.num_columns, FIRST_COLUMNS)
+        window.capacity = window.max_rows * window.num_columns
+
+    def _grow_for(self, length: int) -> None:
+        """Keep half as many columns again as a row of this length has, so that the rows seldom have to move."""
+        window = self.window
+        if window.num_columns < min(length + length // 2, self._most_columns):
+            window.num_columns = min(2 * length, self._most_columns)
+            window.capacity = window.max_rows * window.num_columns
+            for layer in self._key_layers:
+                layer.widen()
 
     def prefill(
         self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = (), images: Sequence[Images] = ()
@@ -154,6 +172,7 @@ class InPlaceDecoder:
         window = self.window
         seen = PromptImages(self.model, prompts, images)
         lengths = np.array([len(prompt) - 1 for prompt in prompts])
+        self._grow_for(int(lengths.max()))
         if not window.num_rows:
             window.first = window.end = int(lengths.max())
         elif window.end < lengths.max():
@@ -230,6 +249,8 @@ class InPlaceDecoder:
 
     def step(self, tokens: Tensor) -> Tensor:
         window = self.window
+        if window.end == window.num_columns:
+            self._grow_for(window.end - window.first)
         if window.end == window.num_columns:
             self._move_columns(window.end - window.first)
         first, end = window.first, window.end

@@ -10,7 +10,7 @@ import numpy as np
 
 from rlhf_cli.data.sample import Response
 from rlhf_cli.rollout.builtin.cache import Prefix
-from rlhf_cli.rollout.builtin.decoder import InPlaceDecoder
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
 from rlhf_cli.rollout.builtin.rows import Row, RunningRows
 from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, widest_for
 from rlhf_cli.rollout.generation import Counts
@@ -64,6 +64,8 @@ class Slots:
         self.shapes = shapes
         if shapes:
             self._in_place.limit_to(shapes)
+        elif isinstance(self.decoder, InPlaceDecoder) and not isinstance(self.decoder, GraphDecoder):
+            self.decoder.grow_on_demand()  # a graph needs fixed addresses
 
     @property
     def is_busy(self) -> bool:
