@@ -31,10 +31,10 @@ from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.storage import Row
 from rlhf_cli.training.plan.inference import describe_plan
+from rlhf_cli.training.rl.policy_limit import measure_responses
 from rlhf_cli.training.rl.responses import (
     Questions,
     generate_responses,
-    measure_responses,
     read_questions,
     response_columns,
     responses_folder,

@@ -77,8 +77,7 @@ def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) 
     result = dict(values)
     for key, number in (manifest.get("derived") or {}).items():
         section, _, name = key.partition(".")
-        unset = "measured" if key == "generation.max_new_tokens" else "auto"
-        if isinstance(options := result.get(section), Mapping) and options.get(name) == unset:
+        if isinstance(options := result.get(section), Mapping) and options.get(name) in ("auto", "measured"):
             result[section] = {**options, name: number}
     return result
 

@@ -75,6 +75,8 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
     if is_current(manifest):
         return manifest
+    if manifest.get("stage") == "generate" and "measured_on" in manifest["derived"]:
+        manifest["derived"] = _with_policy_limit(manifest["derived"])
     for notice in _entries(manifest["alarms"]):
         if notice.get("name") in FAILING_NOTICES:
             notice["name"] = "failed_result"  # the run stays complete, like one that was accepted
@@ -112,6 +114,13 @@ def _has_summed_passes(config: Any) -> bool:
     is_requested = option_in(config, "score.pass_at_k") or option_in(config, "evaluate.pass_at_k")
     is_sum = len(sources) + bool(option_in(config, "environment.factory")) > 1
     return bool(is_requested) and (is_sum or not is_plain)
+
+
+def _with_policy_limit(derived: Mapping[str, Any]) -> Values:
+    """Up to 0.10.0, a run stored the length limit of one policy, and the digests of that policy and its prompts."""
+    limit = derived.get("generation.max_new_tokens")
+    others = {key: value for key, value in derived.items() if key != "measured_on"}
+    return others | {"policy_limits": {" ".join(derived["measured_on"]): limit} if limit else {}}
 
 
 def _conventions(manifest: Mapping[str, Any]) -> Values:

@@ -15,7 +15,7 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.distributed import board
 from rlhf_cli.distributed.ranks import barrier
 from rlhf_cli.options.schema import RolloutConfig
-from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.driver import run_jobs
@@ -227,3 +227,14 @@ def test_a_rank_waits_for_as_long_as_another_shows_life(run_on_ranks):
     case = f"{__name__}:wait_for_rank_1"
     assert run_on_ranks(2, case, is_alive=True, timeout_seconds=3.0)[0] == (None, 150)
     assert "timed out after 0.5 s" in run_on_ranks(2, case, is_alive=False, timeout_seconds=0.5)[0][0]
+
+
+def test_the_cache_grows_with_its_rows_and_gives_the_same_tokens(monkeypatch):
+    monkeypatch.setattr(decoder, "FIRST_COLUMNS", 2)
+    model = model_of("llama")
+    asked = requests(12)
+    assert ids(run(model, asked)) == [one_by_one(model, request) for request in asked]
+    with opened(model, [request := Request(asked[0].prompt[:3], 1, 50)]) as slots:
+        slots.submit({0: request})
+        slots.collect()
+        assert slots.decoder.cache.layers[0].keys.shape[2] < 10

@@ -55,6 +55,7 @@ GIVEN_RESPONSES = Fact("whether the data has the responses", ("distill.responses
 HAS_EPISODES = Fact("whether there is an environment", EPISODES, attrgetter("environment.is_enabled"))
 MAY_ADD_REWARD = Fact("whether an environment may add a reward", EPISODES, attrgetter("environment.may_have_reward"))
 HAS_LEARNED_REWARD = Fact("whether the reward is learned", ("reward.sources",), attrgetter("has_learned_reward"))
+HAS_TEACHER = Fact("whether a teacher scores each token", (), attrgetter("models.has_teacher"))
 HAS_CRITIC = Fact("whether there is a critic", ("ppo.advantage", "ppo.critic"), attrgetter("ppo.has_critic"))
 # It names no option, since a branch with another controller keeps its parent's coefficient.
 SHOWN_CONTROLLER = Fact("the KL controller", (), attrgetter("algorithm.kl_controller"))
@@ -68,6 +69,7 @@ HAS_RUNNING_MOMENTS = Fact(
 # --- from the command
 
 IS_GRPO = Fact("whether the method is GRPO or a variant")
+IS_RESUMED = Fact("whether the run continues from a checkpoint")
 PARENT = Fact("the automatic values of a branch's parent")  # its choices, by the name of the rule
 
 # --- from files
@@ -100,6 +102,7 @@ LONGEST_ROW = Fact("the longest row", ("data",))
 
 NUM_RANKS = Fact("the number of ranks", stored_as="num_ranks")
 DEVICE_DTYPE = Fact("the device")  # the name of its usual precision
+RESPONSE_ROOM = Fact("the longest response that the context length and the memory allow a policy that reasons")
 MEMORY_PLAN = Fact("the estimated memory and speed")  # the `ChosenValues` of training/plan/choice.py
 
 # --- measured

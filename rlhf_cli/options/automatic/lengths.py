@@ -16,10 +16,13 @@ from rlhf_cli.options.automatic.facts import (
     GIVEN_RESPONSES,
     HAS_EPISODES,
     HAS_LEARNED_REWARD,
+    HAS_TEACHER,
     IS_MEASURED,
+    IS_RESUMED,
     LENGTH_SAMPLER,
     LONGEST_ROW,
     OVERLONG_TOKENS,
+    RESPONSE_ROOM,
     REWARD_CONTEXT,
     TEMPLATE,
     TRIALS,
@@ -32,13 +35,19 @@ from rlhf_cli.options.schema.options import known_length
 SEQUENCE = "data.max_length"
 PROMPT = "data.max_prompt_length"
 RESPONSE = "generation.max_new_tokens"
-MAX_RESPONSE_LENGTH = 2048
+MAX_RESPONSE_LENGTH = 2048  # for a policy that does not reason
+MAX_REASONING_LENGTH = 32768
 SHORT_LIMIT = 128  # for a policy that does not end its responses
 NUM_TRIALS = 32  # responses on which a policy is measured
 LEAST_TRIAL_LIMIT = 512  # five chat models' median responses to AlpacaEval have 295 to 470 tokens
 # With more truncated responses, ranking them last acts as a length penalty that outweighs the reward: at 19%, a run on
 # film reviews reached a quarter of the gain.
 MIN_ENDED = 0.9
+TRUNCATION_ADVICE = (
+    "so training would reward unfinished text. Set it to a number: a higher one if the responses need more, or this one"
+    " to train anyway. If memory is the bound, use more GPUs, lora=r16 or train.sequence_parallel. If the model should"
+    " have ended, check data.template and generation.stop"
+)
 
 
 class Trials:
@@ -47,10 +56,14 @@ class Trials:
     Args:
         generate: Returns the same samples on every rank, of at most the given number of tokens.
         num_responses: How many the policy generates in the whole run.
+        has_reasoning: Tells whether a sample has a reasoning block.
     """
 
-    def __init__(self, generate: Callable[[int], Sequence[Any]], num_responses: int):
+    def __init__(
+        self, generate: Callable[[int], Sequence[Any]], num_responses: int, has_reasoning: Callable[[Any], bool]
+    ):
         self._generate = generate
+        self._has_reasoning = has_reasoning
         self._limit = 0
         self._samples: Sequence[Any] = []
         # If no response ends, a trial of this length adds a quarter to the run's tokens, unless the run is very short.
@@ -65,9 +78,14 @@ class Trials:
         lengths = (sample.num_sampled if sample.is_finished else math.inf for sample in self._samples)
         return [length if length <= limit else math.inf for length in lengths]
 
-    @property
-    def is_reasoning(self) -> bool:
-        return 2 * sum(sample.text.lstrip().startswith("<think>") for sample in self._samples) > len(self._samples)
+    def first_lengths(self, limit: int) -> list[float]:
+        """As `lengths`, for a trial that is cheap even if no response ends."""
+        return self.lengths(min(limit, self.affordable_limit))
+
+    def is_reasoning(self, limit: int) -> bool:
+        """Whether most responses have a reasoning block, which their beginnings show."""
+        self.first_lengths(limit)
+        return 2 * sum(map(self._has_reasoning, self._samples)) > len(self._samples)
 
 
 def choose_sequence_limit(inputs: Inputs) -> ChosenValues:
@@ -116,20 +134,78 @@ def _most_response_tokens(inputs: Inputs, context: int) -> int:
     return max(SHORT_LIMIT, min(MAX_RESPONSE_LENGTH, context - known_length(inputs[PROMPT], context - context // 4)))
 
 
-def measure_response_limit(inputs: Inputs) -> ChosenValues | None:
-    """Episodes keep the upper limit, since the results of tools count towards it."""
-    upper = inputs[RESPONSE]
-    if not inputs[IS_MEASURED] or upper <= SHORT_LIMIT or inputs[LENGTH_SAMPLER] or inputs[HAS_EPISODES]:
-        return None
+def choose_generation_limit(inputs: Inputs) -> ChosenValues | None:
+    """The limit of one policy in `generate` or `evaluate`."""
+    usual = inputs[RESPONSE]
+    if inputs[HAS_EPISODES]:
+        return _episode_limit(inputs)
     trials: Trials = inputs[TRIALS]
+    if trials.is_reasoning(usual):
+        return _limit_line(inputs, inputs[RESPONSE_ROOM], "the policy reasons")
+    if not inputs[IS_MEASURED] or usual <= SHORT_LIMIT:
+        return None
+    return _limit_line(inputs, *_measure(trials, usual, inputs[TEMPLATE] == "none"))
+
+
+def choose_training_limit(inputs: Inputs) -> ChosenValues | None:
+    """Raises ConfigError if most responses of a chat model would be truncated, so that a reward cannot judge them."""
+    usual = inputs[RESPONSE]
     is_plain_text = inputs[TEMPLATE] == "none"
+    if inputs[LENGTH_SAMPLER] or inputs[GIVEN_RESPONSES] or (is_plain_text and not inputs[IS_MEASURED]):
+        return None
+    room = inputs[RESPONSE_ROOM]
+    if room <= SHORT_LIMIT or inputs[IS_RESUMED]:
+        return None
+    if inputs[HAS_EPISODES]:
+        return _episode_limit(inputs)
+    trials: Trials = inputs[TRIALS]
+    upper = usual
+    if trials.is_reasoning(usual):
+        upper = room
+        lengths = trials.lengths(room)
+        limit = max(usual, _twice_the_percentile(lengths, room) or room)
+        reason = f"the initial policy reasons, and {_ending(lengths, limit)}"
+    elif inputs[IS_MEASURED]:
+        limit, reason = _measure(trials, usual, is_plain_text)
+    else:
+        limit, reason = usual, "the initial policy does not reason"
+    needs_endings = not (is_plain_text or inputs[HAS_TEACHER])
+    if needs_endings and _is_mostly_cut(trials.first_lengths(upper)) and _is_mostly_cut(trials.lengths(upper)):
+        raise ConfigError(Problem(RESPONSE, f"only {_ending(trials.lengths(upper), upper)}, {TRUNCATION_ADVICE}"))
+    return _limit_line(inputs, limit, reason)
+
+
+def _is_mostly_cut(lengths: Sequence[float]) -> bool:
+    return 2 * sum(map(math.isinf, lengths)) > len(lengths)
+
+
+def _episode_limit(inputs: Inputs) -> ChosenValues | None:
+    """Episodes get the upper limit without a trial, since the results of tools count towards it."""
+    room = inputs[RESPONSE_ROOM]
+    return _limit_line(inputs, room, "the policy can reason") if room > inputs[RESPONSE] else None
+
+
+def _limit_line(inputs: Inputs, limit: int, reason: str) -> ChosenValues:
+    """A raised limit stands alone, since the sum with that of the prompts may exceed the context length."""
+    prompt = inputs.unset_values(PROMPT) if limit <= inputs[RESPONSE] else {}
+    return ChosenValues(prompt | {RESPONSE: int(limit)}, reason)
+
+
+def _measure(trials: Trials, upper: int, is_plain_text: bool) -> tuple[int, str]:
+    """Return the limit of a policy that does not reason, and the reason for it."""
     for trial_limit in (min(upper, trials.affordable_limit), upper):
         lengths = trials.lengths(trial_limit)
-        limit = upper if trials.is_reasoning else limit_for(lengths, upper, is_plain_text)
+        limit = limit_for(lengths, upper, is_plain_text)
         if limit > SHORT_LIMIT or is_plain_text:
             break
-    reason = "the initial policy reasons" if trials.is_reasoning else _ending(lengths, min(limit, trial_limit))
-    return ChosenValues(inputs.unset_values(PROMPT) | {RESPONSE: int(limit)}, reason)
+    return limit, _ending(lengths, min(limit, trial_limit))
+
+
+def _twice_the_percentile(lengths: Sequence[float], upper: int) -> int | None:
+    percentile = sorted(lengths)[math.ceil(0.9 * len(lengths)) - 1]
+    if math.isinf(percentile):
+        return None
+    return min(upper, max(2 * SHORT_LIMIT, 1 << math.ceil(math.log2(2 * percentile))))
 
 
 def limit_for(lengths: Sequence[float], upper: int, is_plain_text: bool) -> int:
@@ -139,9 +215,8 @@ def limit_for(lengths: Sequence[float], upper: int, is_plain_text: bool) -> int:
         lengths: The lengths of a few responses; infinite for the truncated ones.
         is_plain_text: There is no chat template. A base model then ends some documents, which does not count.
     """
-    percentile = sorted(lengths)[math.ceil(0.9 * len(lengths)) - 1]
-    if math.isfinite(percentile):
-        return min(upper, max(2 * SHORT_LIMIT, 1 << math.ceil(math.log2(2 * percentile))))
+    if limit := _twice_the_percentile(lengths, upper):
+        return limit
     ended = sum(map(math.isfinite, lengths)) / len(lengths)
     return upper if ended > 0.25 and not is_plain_text else SHORT_LIMIT
 
@@ -194,19 +269,30 @@ CONTEXT_SHARES = AutomaticRule(
     Phase.START,
     {
         PROMPT: "what the context length leaves after the response",
-        RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or less to fit the context of the policy or a reward model",
+        RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or less to fit the context of the policy or a reward model; up to"
+        f" {MAX_REASONING_LENGTH} for a policy that reasons",
     },
     reads=(PROMPT, RESPONSE, CONTEXT, REWARD_CONTEXT, IS_MEASURED, LENGTH_SAMPLER, GIVEN_RESPONSES),
     choose=share_context,
     stored_in="lengths",
 )
-RESPONSE_LIMIT = AutomaticRule(
+MEASURED_LIMIT = f"measured = about twice the initial policy's 90th percentile, or {SHORT_LIMIT} if it seldom ends"
+LIMIT_INPUTS = (PROMPT, RESPONSE, IS_MEASURED, HAS_EPISODES, TEMPLATE, TRIALS, RESPONSE_ROOM)
+TRAINING_LIMIT = AutomaticRule(
     "response_limit",
-    RlConfig | GenerateConfig | EvaluateConfig,
+    RlConfig,
     Phase.POLICY,
-    {RESPONSE: f"measured = about twice the initial policy's 90th percentile, or {SHORT_LIMIT} if it seldom ends"},
-    reads=(PROMPT, RESPONSE, IS_MEASURED, LENGTH_SAMPLER, HAS_EPISODES, TEMPLATE, TRIALS),
-    choose=measure_response_limit,
+    {RESPONSE: MEASURED_LIMIT},
+    reads=(*LIMIT_INPUTS, LENGTH_SAMPLER, GIVEN_RESPONSES, HAS_TEACHER, IS_RESUMED),
+    choose=choose_training_limit,
+)
+GENERATION_LIMIT = AutomaticRule(
+    "response_limit",
+    GenerateConfig | EvaluateConfig,
+    Phase.POLICY,
+    {RESPONSE: MEASURED_LIMIT.replace("the initial", "each")},
+    reads=LIMIT_INPUTS,
+    choose=choose_generation_limit,
 )
 
 

@@ -141,7 +141,7 @@ class Resolver:
         Args:
             facts: Each is computed at most once, when a rule of this or a later phase reads it.
         """
-        self._facts |= {fact: cache(partial(self._measure, fact, supply)) for fact, supply in facts.items()}
+        self.supply(facts)
         self._done.add(phase)
         applied: dict[str, Any] = {}
         for rule in rules_of(self.config.stage, phase):
@@ -151,6 +151,14 @@ class Resolver:
                 with suppress(NotMeasured):
                     applied |= self._apply(rule, self._choose(rule))
         return applied
+
+    def supply(self, facts: Facts) -> None:
+        """Add facts for the phases to come."""
+        self._facts |= {fact: cache(partial(self._measure, fact, supply)) for fact, supply in facts.items()}
+
+    def fact(self, fact: Fact) -> Any:
+        """Return a fact that has been supplied."""
+        return self._facts[fact]()
 
     def _measure(self, fact: Fact, supply: Callable[[], Any]) -> Any:
         value = supply()

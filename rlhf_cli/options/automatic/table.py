@@ -40,7 +40,8 @@ RULES = (
     models.MEMORY,
     models.DTYPE,
     # Phase.POLICY
-    lengths.RESPONSE_LIMIT,
+    lengths.TRAINING_LIMIT,
+    lengths.GENERATION_LIMIT,
     lengths.missing_eos_rule(PpoConfig),
     lengths.missing_eos_rule(RaftConfig),
     # Phase.REWARD

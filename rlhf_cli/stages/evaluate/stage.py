@@ -71,17 +71,17 @@ from rlhf_cli.training.plan.inference import describe_plan
 from rlhf_cli.training.plan.reward_models import describe_memory
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.training.rl.forward import ResponseBatch, measure_tokens, predict_tokens
+from rlhf_cli.training.rl.policy_limit import measure_responses
 from rlhf_cli.training.rl.responses import (
     Questions,
     generate_responses,
-    measure_responses,
     read_questions,
     read_samples,
     responses_folder,
     warn_of_truncation,
 )
 from rlhf_cli.training.rl.samples import show_changes
-from rlhf_cli.training.run.automatic import show_block, start_dry_run
+from rlhf_cli.training.run.automatic import context_of, show_block, start_dry_run
 from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
@@ -92,6 +92,7 @@ from rlhf_cli.training.run.session import Run, as_rank
 
 OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 READ_AT_ONCE = 16  # responses in a forward pass, for the KL
+READ_TOKENS = 65536  # in such a pass, unless one response has more
 SCORED_AT_ONCE = 256  # responses to prompts with images, which a reward function gets decoded
 
 
@@ -106,8 +107,8 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     require_cell_types(run, questions.info, sources)
     judges = [source for source in sources if isinstance(source, JudgeSource)]
     preferences = from_main(lambda: annotated_pairs(config))
-    sampling = prepare_generation(run, candidates)
-    config = run.config
+    processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
+    sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say, processors=processors))
     run.update_manifest(data=questions.info)
     began = time.monotonic()
     run.watch.loop_started()
@@ -250,42 +251,37 @@ def common_questions(read: Sequence[Questions]) -> list[Questions]:
 # --- generating
 
 
-def prepare_generation(run: Run[EvaluateConfig], candidates: Sequence[Candidate]) -> WritingConfig:
-    """Choose the engine and, by the first policy, the length limit of all. Gives each policy its folder."""
-    config = run.config
-    first = candidates[0]
-    processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
-    sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say, processors=processors))
-    policy = PolicyLoader(first.model, config.data, sampling, run.ranks, first.questions.has_images)
-    sampling = measure_responses(run, policy, first.questions, sampling)
-    policy.release()
-    for each in candidates:
-        as_named = replace(each.model, revision=None)
-        each.folder = from_main(partial(responses_folder, run, as_named, each.questions, alone=False))
-    return sampling
-
-
 def generate_all(
     run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequence[Candidate], sampling: WritingConfig
 ) -> None:
     """Generate every policy's responses, and measure their KL to the first policy. Raises StopRequested."""
     first, per_prompt = candidates[0], config.evaluate.samples_per_prompt
     compared = [c for c in candidates[1:] if config.generation.temperature > 0 and reads_alike(c, first)]
+    context = from_main(lambda: context_of(str(first.model.path), first.model.revision, config.model.trust_remote_code))
     own: dict[str, np.ndarray] = {}
     for candidate in [*candidates[1:], first]:
         questions = candidate.questions
         run.say(f"policy {candidate.name}, template {describe_template(questions.format.template)}")
         policy = PolicyLoader(candidate.model, config.data, sampling, run.ranks, questions.has_images)
+        own_sampling = measure_responses(run, policy, questions, sampling)
+        as_named = replace(candidate.model, revision=None)
+        candidate.folder = from_main(partial(responses_folder, run, as_named, questions, alone=False))
         with kept_with(candidate.folder):
-            generate_responses(run, policy, questions, sampling, candidate.folder)
+            generate_responses(run, policy, questions, own_sampling, candidate.folder)
         candidate.set_samples(read_samples(candidate.folder, questions.prompts, per_prompt))
         warn_of_truncation(run, candidate.name, questions, fmean(not s.is_finished for s in candidate.samples))
+        if candidate in compared and longest_sequence(candidate) > context:  # the first policy cannot read it
+            compared.remove(candidate)
         if candidate in compared:
             own[candidate.name] = logprobs(run, config, policy, candidate, candidate)
         for other in compared if candidate is first else []:
             other.kl = own[other.name] - logprobs(run, config, policy, first, other)
             first.kl = np.zeros_like(other.kl)
         policy.release()
+
+
+def longest_sequence(candidate: Candidate) -> int:
+    return max(len(part.prompt_ids) + len(part.response_ids) for each in candidate.samples for part in each.sequences)
 
 
 def reads_alike(candidate: Candidate, first: Candidate) -> bool:
@@ -309,7 +305,8 @@ def logprobs(
                 return predict_tokens(model, batch, config.generation.temperature).logprobs
 
             pad_id = policy.tokenizer.pad_token_id or 0
-            per_token = measure_tokens(of_tokens, candidate.samples, pad_id, READ_AT_ONCE, run.ranks)
+            size = max(1, min(READ_AT_ONCE, READ_TOKENS // longest_sequence(candidate)))
+            per_token = measure_tokens(of_tokens, candidate.samples, pad_id, size, run.ranks)
         return per_token.double().sum(1).tolist()
 
     return np.array(once(run, ["logprobs", reader.folder.name, candidate.folder.name], measure)).reshape(-1, per_prompt)

@@ -221,7 +221,7 @@ def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool],
     Raises:
         ConfigError, ModelError, RunFailed: On all ranks; see `check`, `choose` and `disk.check_disk`.
     """
-    hardware = _hardware_of(run.ranks)
+    hardware = hardware_of(run.ranks)
     requested = run.requested or config
     has_gpu = hardware.gpu_bytes is not None
 
@@ -252,7 +252,8 @@ def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool],
     return run.resolve(rule.Phase.PLAN, facts, with_overrides(config, options))
 
 
-def _hardware_of(ranks: Ranks) -> Hardware:
+def hardware_of(ranks: Ranks) -> Hardware:
+    """Return the smallest sizes among the ranks. Must be called on all ranks."""
     if ranks.device.type != "cuda":
         return Hardware(None)
     # A node's last rank gives its memory divided by all of its ranks.
@@ -273,11 +274,19 @@ def plan_dry_run(workload: Workload, config: TrainingConfig, requested: Training
 
 
 def finish_dry_run(
-    choice: ChosenPlan, config: TrainingConfig, requested: TrainingConfig, resolver: Resolver, dtype: torch.dtype
+    choice: ChosenPlan,
+    config: TrainingConfig,
+    requested: TrainingConfig,
+    resolver: Resolver,
+    dtype: torch.dtype,
+    choose_for: Callable[[Hardware], ChosenPlan] | None = None,
 ) -> None:
     """Show the automatic values, and check the plan against this node's GPUs and disk.
 
     Without GPUs, print a line for each usual size of GPU.
+
+    Args:
+        choose_for: Plans for such a size, if the lengths depend on it.
     """
     resolver.resolve(rule.Phase.PLAN, _plan_facts(choice.line, dtype))
     show_block(resolver, partial(print, file=details_stream()))
@@ -285,8 +294,9 @@ def finish_dry_run(
     if fit.gpu_bytes() is not None:
         check(choice, requested)
     elif choice.search.hardware.gpu_bytes is not None:
+        choose_for = choose_for or partial(choose, choice.search.workload, config, requested, run_dir=None)
         for size in fit.PLANNED_GPUS:
-            other = choose(choice.search.workload, config, requested, Hardware(size), None)
+            other = choose_for(Hardware(size))
             stream = sys.stdout if size == choice.search.hardware.gpu_bytes else details_stream()
             print_wrapped(
                 f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, choice, requested))}", stream
@@ -322,7 +332,9 @@ def _verdict(choice: ChosenPlan, main: ChosenPlan, requested: TrainingConfig) ->
         verdict += f", using {needs.host / 2**30:.1f} GiB of CPU memory per rank"
     if needs.responses is not None:
         verdict += f", with {min(needs.responses):,} of {needs.responses[1]:,} responses per rank at a time"
-    if choice.search.hardware.gpu_bytes != main.search.hardware.gpu_bytes:
+    if (length := choice.search.workload.row_tokens) != main.search.workload.row_tokens:
+        verdict += f", for sequences of up to {length:,} tokens"
+    elif choice.search.hardware.gpu_bytes != main.search.hardware.gpu_bytes:
         ratio = needs.total_seconds / main.plan.needs.total_seconds
         verdict += f", and takes an estimated {ratio:.1f} times as long as on {fit.PLANNED_GPUS[-1] / 2**30:.0f} GiB"
     return f"{verdict}; the run chooses {choice.arguments}" if choice.arguments else verdict

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 import torch
 
@@ -13,10 +14,12 @@ from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import load_config, meta_model
-from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES, cache_bytes, refilled_columns
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options import schema
+from rlhf_cli.options.automatic.lengths import MAX_REASONING_LENGTH
+from rlhf_cli.options.schema.options import AutoLength
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm
@@ -46,6 +49,8 @@ def describe_plan(
     responses = (
         f"{count * per_prompt:,} per policy, {per_prompt} per prompt, of at most {sampling.max_new_tokens} tokens"
     )
+    if isinstance(sampling.max_new_tokens, AutoLength):
+        responses += f" (up to {MAX_REASONING_LENGTH} if the policy reasons)"
     rows = [
         ("prompts", f"{count}, the longest has {longest} tokens"),
         ("responses", f"{responses}, shared by {num_ranks(ranks)}"),
@@ -92,6 +97,18 @@ def plan_generation(
     return sampling if size is None else replace(sampling, vllm=replace(sampling.vllm, tensor_parallel=size))
 
 
+def holds_sequence(
+    model: schema.ReadModelConfig, sampling: schema.WritingConfig, length: int, ranks: Ranks, has_images: bool
+) -> bool:
+    """Whether the GPUs, if there are any, hold a policy and one sequence of this length. All ranks call it."""
+    node_ranks = count_node_ranks()
+
+    def holds(gpu_bytes: int) -> bool:
+        return PolicyPlan(model, sampling, length, ranks.world_size, True, has_images, 1, node_ranks).holds(gpu_bytes)
+
+    return fit.check_on_all_ranks(holds, ranks) is not False
+
+
 class PolicyPlan:
     """The GPU memory that a policy needs to generate sequences of up to `length` tokens.
 
@@ -117,9 +134,10 @@ class PolicyPlan:
         parameters = count_parameters(shell).total
         dtype = planned_dtype(model, for_gpu)
         self.weights = int(parameters * (NF4_BYTES if model.quantization == "nf4" else dtype.itemsize))
+        length = min(length, context_length(architecture))
+        self._cache_bytes = partial(cache_bytes, architecture, dtype, 1, refilled_columns(length))
         self._splits: list[VllmNeeds] = []
         if sampling.engine == "vllm":
-            length = min(length, context_length(architecture))
             check_images(sampling.vllm, open_processor(model) if has_images else None, for_gpu)
             self._splits = plan_vllm(sampling.vllm, shell, dtype, length, ranks, node_ranks, None, has_images)
             per_rank = -(-num_responses // ranks)
@@ -132,6 +150,12 @@ class PolicyPlan:
     def vllm(self, gpu_bytes: int) -> VllmNeeds:
         """Return vLLM's needs on GPUs of this size, with the fastest tensor parallelism if that is unset."""
         return self._work.fastest(self._splits, gpu_bytes - CUDA_CONTEXT, gpu_bytes)
+
+    def holds(self, gpu_bytes: int) -> bool:
+        """Whether GPUs of this size have room for a sequence of full length."""
+        if self._splits:
+            return self.vllm(gpu_bytes).problem(gpu_bytes - CUDA_CONTEXT, gpu_bytes) is None
+        return self.weights + self._cache_bytes() <= fit.usable_bytes(gpu_bytes)
 
     def check_fit(self, gpu_bytes: int) -> None:
         """Raise ConfigError if the policy cannot generate on GPUs of this size."""

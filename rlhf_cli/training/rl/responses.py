@@ -5,25 +5,21 @@ Shapes: N prompts, K responses to each; response number i answers prompt i // K.
 
 from __future__ import annotations
 
-import shutil
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, nullcontext
-from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
-
-import numpy as np
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.parse.samples import CORRECT, has_verdict
 from rlhf_cli.data.prepare.conversations import check_episode_marks
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
-from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
+from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns, with_columns
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.distributed.ranks import barrier, broadcast_object, from_main, gather_objects, long_work
+from rlhf_cli.distributed.ranks import broadcast_object, gather_objects, long_work
 from rlhf_cli.environment.agent.starts import LIMIT_IN_FILE_ORDER, check_in_file_order, start_failure
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
@@ -32,7 +28,7 @@ from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
 from rlhf_cli.options import schema
-from rlhf_cli.options.automatic.lengths import NUM_TRIALS, RESPONSE, SHORT_LIMIT
+from rlhf_cli.options.automatic.lengths import SHORT_LIMIT
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
@@ -53,7 +49,6 @@ from rlhf_cli.rollout.vllm.client import open_vllm
 from rlhf_cli.training.plan.inference import WritingStageConfig, plan_generation
 from rlhf_cli.training.rl.generation import new_workload
 from rlhf_cli.training.run.data import images
-from rlhf_cli.training.run.model.response_limit import measure_limit
 from rlhf_cli.training.run.partial import Progress, code_key, input_digest, open_unfinished
 from rlhf_cli.training.run.session import Run
 
@@ -200,36 +195,6 @@ def generate_responses(
                 file.write(unwritten.pop())
     run.raise_if_stop_requested()
     progress.show(total)
-
-
-def measure_responses(
-    run: Run[WritingStageConfig], policy: PolicyLoader, questions: Questions, sampling: schema.WritingConfig
-) -> schema.WritingConfig:
-    """Return `sampling` with the length limit that `measure_limit` chooses for this policy. All ranks call it."""
-    num_prompts = len(questions.prompts)
-
-    def try_policy(max_new_tokens: int) -> list[Sample]:
-        folder = run.run_dir / ".trials"
-        from_main(lambda: shutil.rmtree(folder, ignore_errors=True))  # of a killed start
-        folder.mkdir(exist_ok=True)
-        rows = np.linspace(0, num_prompts - 1, min(num_prompts, NUM_TRIALS), dtype=int)
-        prompts = select_prompts(questions.prompts, rows)
-        trial = replace(sampling, max_new_tokens=max_new_tokens)
-        generate_responses(run, policy, questions._replace(prompts=prompts), trial, folder, 1)
-        samples = read_samples(folder, prompts, 1)
-        barrier()
-        if run.ranks.is_main:
-            shutil.rmtree(folder)
-        return samples
-
-    inputs = from_main(lambda: [input_digest(run, policy.settings.path) or policy.settings.path, questions.digest])
-    stored = run.automatic.record.values
-    is_too_long = stored["derived"].get(RESPONSE, 0) > sampling.max_new_tokens  # for an added policy with less context
-    if stored["derived"].get("measured_on") != inputs or is_too_long:
-        stored["derived"] = {"measured_on": inputs}
-    num_responses = num_prompts * run.config.responses.samples_per_prompt
-    measure_limit(run, questions.format.template.name, num_responses, try_policy)
-    return replace(sampling, max_new_tokens=run.config.generation.max_new_tokens)
 
 
 def warn_of_truncation(run: Run[WritingStageConfig], name: str, questions: Questions, fraction: float) -> None:

@@ -33,7 +33,7 @@ from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_prompts
-from rlhf_cli.training.run.model.response_limit import measure_limit
+from rlhf_cli.training.run.model.response_limit import note_short_limit, trial_facts
 from rlhf_cli.training.run.model.teacher_prompts import open_teacher_prompts
 from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.session import Run
@@ -75,7 +75,8 @@ def start_models(
     facts = model_facts(config, bundle.template.name, bundle)
     config = run.resolve(Phase.DATA, facts, with_epochs(run.config, len(prompts.train)))
     run.say(describe_epochs(config, len(prompts.train)))
-    models = load_models(plan_memory(config, bundle, longest, run), bundle, prompts, checkpointer, run)
+    planned = plan_memory(config, bundle, prompts, run, checkpointer.resumed_from is not None)
+    models = load_models(planned, bundle, prompts, checkpointer, run)
     prepare_rewards(models, prompts, state)
     generator = open_generator(models, prompts)
     config = try_models(generator, longest, run)
@@ -143,8 +144,8 @@ def try_models(generator: SampleGenerator, longest: int, run: Run[ConfigT]) -> C
     size = largest_pass(planned, longest + planned.generation.max_new_tokens)
     try_largest_pass(models.trained, size, run, per_token=True)
     num_responses = planned.iterations.num_iterations * planned.iterations.num_responses
-    measure_limit(run, models.bundle.template.name, num_responses, generator.try_policy)
-    config = run.config
+    config = run.resolve(Phase.POLICY, trial_facts(run, models.format, num_responses, generator.try_policy))
+    note_short_limit(planned.generation.max_new_tokens, config.generation.max_new_tokens)
     models.config = config
     for source in models.rewards.sources:
         if isinstance(source, ModelSource):  # its passes keep to the planned memory, even if it has more tokens

@@ -125,7 +125,7 @@ def _shortest_context(config: Any) -> int:
     if not config.context_models:
         return int(config.model.arch.max_positions or NEW_MODEL_CONTEXT)
     return min(
-        _context_of(model.path, model.revision, model.trust_remote_code)
+        context_of(model.path, model.revision, model.trust_remote_code)
         for model in config.context_models
         if not model.needs_same_tokenizer or _shares_tokenizer(model.path, config)
     )
@@ -138,7 +138,7 @@ def _reward_context(config: Any) -> int:
     lengths = [sys.maxsize]
     for number, (name, source) in enumerate(zip(source_names(sources), sources, strict=True)):
         if source.reads_whole_response and (source.weight or name == selecting) and not source.where:
-            with suppress(ModelError):  # as in `_context_of`
+            with suppress(ModelError):  # as in `context_of`
                 lengths.append(reader_without_weights(source, source.type, number).max_length)
     return min(lengths)
 
@@ -151,7 +151,8 @@ def _shares_tokenizer(reward_model: str, config: schema.RlConfig) -> bool:
         return False
 
 
-def _context_of(path: str, revision: str | None, trust_remote_code: bool) -> int:
+def context_of(path: str, revision: str | None, trust_remote_code: bool) -> int:
+    """Return the context length of a model or a run."""
     try:
         found = artifacts.find(path, "policy", "reward")
         return context_length(read_config(*found.weights(revision), trust_remote_code))

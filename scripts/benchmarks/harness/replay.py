@@ -34,6 +34,7 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.distributed.process import STORE_VARIABLE, RankProcess, StopListener
+from rlhf_cli.options.automatic.lengths import Trials
 from rlhf_cli.options.schema import STAGES, from_file
 from rlhf_cli.reward.background import BackgroundScorer
 from rlhf_cli.reward.model.source import ModelSource
@@ -264,7 +265,8 @@ def main(job: dict[str, Any]) -> None:
     batching = Batching(8, TokenBudget(config.train.token_budget, PASS_TOKENS), share_prompts=True)
     stub(passes, choose_batching=lambda models: batching)
     startup = sys.modules.get("rlhf_cli.training.rl.startup", rl_loop)  # an older baseline has it in the loop
-    stub(startup, measure_limit=ignore, try_largest_pass=ignore)
+    stub(startup, try_largest_pass=ignore)
+    stub(Trials, lengths=lambda trials, limit: [1])
     before(rl_loop.IterationLoop, "train", start_replay)
     os.environ.update({"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", STORE_VARIABLE: str(run_dir / "ranks")})
     module.run(config, run_dir, RankProcess(0, 1, sys.stdout, StopListener(run_dir, 0)))

@@ -127,7 +127,8 @@ def test_a_branch_chooses_again_if_anything_that_it_reads_has_changed(rule):
         parent = Parent(with_options(values, changes), theirs, list(changed_files))
         return run_for(rule, parent=parent).record.lines[rule.name].reason == PLANTED
 
-    assert keeps({"train.seed": 7, "logging.verbose": True}) == bool(rule.stored_in)
+    seed = {"train.seed": 7} if "train" in values else {}
+    assert keeps(seed | {"logging.verbose": True}) == bool(rule.stored_in)
     for key in (key for key in rule.dependencies if key.partition(".")[0] in values):
         other = [] if key == "reward.sources" else 77
         assert not keeps({key: {"limit": 3} if isinstance(option_in(values, key), dict) else other}), key

@@ -4,18 +4,28 @@ import json
 import math
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.options.automatic.facts import TEMPLATE, TRIALS
+from rlhf_cli.data.prompts.sequence import Prompt
+from rlhf_cli.data.render.templates import resolve_template
+from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import Response as Generated
+from rlhf_cli.data.sample import Sample
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.options.automatic.facts import IS_RESUMED, RESPONSE_ROOM, TEMPLATE, TRIALS
 from rlhf_cli.options.automatic.lengths import Trials, limit_for
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.options.schema.reward import RuleConfig, ScorePlan
 from rlhf_cli.reward.shaping import Response, shape
+from rlhf_cli.reward.source import response_format
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
+from rlhf_cli.training.run.model.response_limit import can_reason, trial_facts
 from tests.support.automatic import resolved
+from tests.support.chat_templates import SPLIT, TEMPLATES, with_template
 from tests.support.ppo_models import write_policy_run, write_reward_run
 from tests.support.rl_cases import lines, said
 from tests.support.stage_cases import write_prompts
@@ -41,34 +51,93 @@ def test_the_limit_is_twice_the_90th_percentile(lengths, is_plain_text, limit):
     assert limit_for(lengths, 2048, is_plain_text) == limit
 
 
-@pytest.mark.parametrize(
-    ("length", "text", "template", "options", "trials", "derived"),
-    [
-        (900, "", "chatml", [], [512, 2048], (2048, "last")),
-        (9000, "<think>", "chatml", [], [512, 2048], (2048, "none")),
-        (900, "<think>", "chatml", [], [512, 2048], (2048, "last")),
-        (9000, "", "chatml", [], [512, 2048], (128, "none")),
-        (9000, "", "none", [], [512], (128, "none")),
-        (9, "", "chatml", ["environment.factory=my.Game"], [], (2048, "none")),
-    ],
-)
-def test_what_a_short_run_measures(length, text, template, options, trials, derived):
-    words = ["model.path=a", "data.path=a.jsonl", "reward.sources=[{path: rm}]", *options]
-    requested = compose_stage("ppo", words).config
+def measured(stage, length, reasons=False, template="chatml", options=(), facts=()):
+    """The config of a short run whose responses all have this length, and the limits of its trials."""
+    words = ["model.path=a", "data.path=a.jsonl", *options]
+    words += ["reward.sources=[{path: rm}]"] * (stage in ("ppo", "grpo"))
     limits = []
 
     def generate(limit):
         limits.append(limit)
-        return [Mock(num_sampled=min(length, limit), is_finished=length <= limit, text=text)] * 32
+        return [Mock(num_sampled=min(length, limit), is_finished=length <= limit)] * 32
 
-    run = resolved(requested, {TEMPLATE: template, TRIALS: Trials(generate, 100)})
-    assert limits == trials
-    assert (run.config.generation.max_new_tokens, run.config.ppo.missing_eos) == derived
+    given = {TEMPLATE: template, TRIALS: Trials(generate, 100, lambda sample: reasons), RESPONSE_ROOM: 16384}
+    return resolved(compose_stage(stage, words).config, given | dict(facts)).config, limits
+
+
+@pytest.mark.parametrize(
+    ("stage", "length", "reasons", "template", "trials", "limit", "missing_eos"),
+    [
+        ("ppo", 900, False, "chatml", [512, 2048], 2048, "last"),
+        ("ppo", 9, False, "chatml", [512], 256, "last"),
+        ("ppo", 9000, False, "none", [512], 128, "none"),
+        ("ppo", 900, True, "chatml", [512, 16384], 2048, "last"),
+        ("grpo", 9, False, "chatml", [512], 2048, "last"),
+        ("grpo", 9, True, "chatml", [512], 2048, "last"),
+        ("grpo", 3000, True, "chatml", [512, 16384], 8192, "last"),
+        ("grpo", 9000, True, "chatml", [512, 16384], 16384, "last"),
+    ],
+)
+def test_what_a_short_run_measures(stage, length, reasons, template, trials, limit, missing_eos):
+    config, limits = measured(stage, length, reasons, template)
+    assert (limits, config.generation.max_new_tokens, config.ppo.missing_eos) == (trials, limit, missing_eos)
+
+
+@pytest.mark.parametrize("stage", ["ppo", "grpo"])
+@pytest.mark.parametrize(("reasons", "upper"), [(False, 2048), (True, 16384)])
+def test_rl_stops_if_most_responses_would_be_truncated(stage, reasons, upper):
+    with pytest.raises(ConfigError, match=rf"{LIMIT}: only 0 of 32 .* {upper} tokens"):
+        measured(stage, 20000, reasons)
+
+
+@pytest.mark.parametrize(
+    ("stage", "changes", "limit"),
+    [
+        ("grpo", {"template": "none"}, 2048),
+        ("grpo", {"options": [f"{LIMIT}=64"]}, 64),
+        ("grpo", {"options": ["generation.length_sampler=[8,24]"]}, 24),
+        ("grpo", {"facts": {IS_RESUMED: True}}, 2048),
+        ("grpo", {"options": ["environment.factory=my.Game"]}, 16384),
+        ("distill", {"options": ["distill.teacher=b"]}, 128),
+    ],
+)
+def test_runs_that_may_truncate_most_responses(stage, changes, limit):
+    assert measured(stage, 20000, **changes)[0].generation.max_new_tokens == limit
+
+
+def test_generate_needs_one_short_trial_to_see_that_a_policy_reasons():
+    config, limits = measured("generate", 9000, reasons=True)
+    assert (limits, config.generation.max_new_tokens) == ([512], 16384)
+
+
+ASKED = "<|im_start|>user\nWhy?<|im_end|>\n<|im_start|>assistant\n"
+
+
+@pytest.mark.parametrize(
+    ("template", "opening", "response", "is_able", "reasons"),
+    [
+        ("plain", "", "Because.", False, False),
+        ("forgets", "", "<think>\nWait", True, True),
+        ("forgets", "", "Because.", True, False),
+        ("forgets", "<think>\n\n</think>\n\n", "Because.", False, False),
+        ("strips", "<think>\n", "Wait", True, True),
+        ("channels", "", "<|channel|>analysis<|message|>Wait", True, True),
+    ],
+)
+def test_how_reasoning_is_recognized(template, opening, response, is_able, reasons):
+    channels = TEMPLATES["keeps"].replace("'<think>\n'", "'<|channel|>analysis<|message|>'")
+    plain = TEMPLATES["plain"].replace(SPLIT, "")
+    tokenizer = with_template((TEMPLATES | {"channels": channels, "plain": plain})[template])
+    format = response_format(tokenizer, resolve_template("tokenizer", None, tokenizer))
+    prompt = Prompt(np.array(tokenizer.encode(ASKED + opening)), (Message("user", "Why?"),), "Why?", {}, "", 0)
+    sample = Sample.from_response(prompt, Generated(np.array(tokenizer.encode(response)), response, None, "length"))
+    trials = trial_facts(Mock(), format, 1, lambda limit: [sample])[TRIALS]()
+    assert (can_reason(format, prompt), trials.is_reasoning(512)) == (is_able, reasons)
 
 
 def test_responses_of_a_longer_trial_count_as_truncated_at_a_lower_limit():
     samples = [Mock(num_sampled=length, is_finished=True) for length in (128, 129)]
-    trials = Trials(lambda limit: samples, 100)
+    trials = Trials(lambda limit: samples, 100, bool)
     assert trials.lengths(512) == [128, 129]
     assert trials.lengths(128) == [128, NEVER]
 
@@ -99,16 +168,29 @@ def test_truncated_responses_rank_below_finished_ones(finished, rules, expected,
     assert values["score"] == values["reward"] == pytest.approx(expected)
 
 
-def write_policy(run_dir, mean_length, context=1024):
-    """A policy that ends after each token with the probability 1 / mean_length; all other tokens are equally likely."""
+def write_policy(run_dir, mean_length, context=1024, opening=None):
+    """A policy that ends after each token with the probability 1 / mean_length; all other tokens are equally likely.
+
+    With an `opening`, it has a chat template whose prompts end with that.
+    """
     model = tiny_model(layers=1)
     model.config.max_position_embeddings = context
+    tokenizer = tiny_tokenizer()
+    if opening:
+        tokenizer.add_tokens(["<think>", "</think>"])
+        model.resize_token_embeddings(len(tokenizer), mean_resizing=False)
     vocab_size, width = model.lm_head.weight.shape
     with torch.no_grad():
         for name, weight in model.named_parameters():
             weight.fill_("norm" in name or "embed" in name)
-        model.lm_head.weight[tiny_tokenizer().eos_token_id] = math.log((vocab_size - 1) / (mean_length - 1)) / width
-    return write_policy_run(run_dir, model)
+        model.lm_head.weight[tokenizer.eos_token_id] = math.log((vocab_size - 1) / (mean_length - 1)) / width
+    if opening is None:
+        return write_policy_run(run_dir, model)
+    turns = "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}"
+    tokenizer.chat_template = f"{turns}{{% if add_generation_prompt %}}assistant: {opening}{{% endif %}}"
+    tokenizer.save_pretrained(run_dir)
+    model.save_pretrained(run_dir)
+    return run_dir
 
 
 @pytest.fixture
@@ -166,19 +248,29 @@ def test_truncation_is_penalized_only_if_most_responses_end(
 
 
 @pytest.mark.distributed
-def test_an_added_policy_gets_the_limit_of_the_first_one(tmp_path, run_on_ranks):
-    policies = [write_policy(tmp_path / "ends", 8, 4096), write_policy(tmp_path / "rambles", 1e6, 4096)]
-    run_dir = tmp_path / "evaluation"
+def test_a_policys_result_depends_on_no_other_policy(tmp_path, run_on_ranks):
+    brief = str(write_policy(tmp_path / "brief", 8, 512, opening=""))
+    thinker = str(write_policy(tmp_path / "thinker", 1e6, 700, opening="<think>"))
+    prompts = write_prompts(tmp_path / "p.jsonl", 2)
 
-    def evaluate(count):
-        overrides = [f"evaluate.policies=[{','.join(map(str, policies[:count]))}]", "data.limit=4"]
-        overrides.append(f"data.path={write_prompts(tmp_path / 'p.jsonl')}")
-        return run_on_ranks(1, "tests.support.response_runs:run", run_dir=str(run_dir), overrides=overrides)[0]
+    def evaluate(name, *policies):
+        overrides = [f"evaluate.policies=[{','.join(policies)}]", f"data.path={prompts}"]
+        run_dir = tmp_path / name
+        (result,) = run_on_ranks(1, "tests.support.response_runs:run", run_dir=str(run_dir), overrides=overrides)
+        rows = map(json.loads, (run_dir / "responses.jsonl").read_text().splitlines())
+        return result["written"], sorted((row["policy"], row["response"], row["num_tokens"]) for row in rows)
 
-    assert "are truncated" not in evaluate(1)["shown"]
-    result = evaluate(2)
-    assert result["written"] == 4
-    assert result["policies"][str(policies[1])]["length"] == 256
-    assert f"100% of the responses of {policies[1]}" in result["shown"]
-    policies.reverse()
-    assert evaluate(1)["policies"][str(policies[0])]["length"] == 128, "another first policy is measured again"
+    evaluate("added", brief)
+    num_written, added = evaluate("added", brief, thinker)
+    assert num_written == 4, "a trial and the responses of the new policy"
+    assert added == evaluate("reversed", thinker, brief)[1]
+    assert all(600 < length < 700 for policy, _, length in added if policy == thinker), "up to its own context"
+
+
+@pytest.mark.distributed
+def test_grpo_trains_a_reasoning_policy_beyond_the_usual_limit(tmp_path, run_on_ranks):
+    policy = write_policy(tmp_path / "policy", 100, 600, opening="<think>")  # GRPO's usual limit is half of 600
+    overrides = [f"model.path={policy}", f"data.path={write_prompts(tmp_path / 'p.jsonl')}", "ppo.num_iterations=1"]
+    overrides += ["reward.sources=[{type: rouge}]", "ppo.rollout_batch_size=8", "ppo.num_mini_batches=1"]
+    run_on_ranks(1, "tests.support.rl_cases:run", stage="grpo", run_dir=str(tmp_path / "grpo"), words=overrides)
+    assert 500 < read_manifest(tmp_path / "grpo")["derived"][LIMIT] < 600

@@ -34,15 +34,25 @@ from rlhf_cli.reward.source import response_format
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine, choose_engine
 from rlhf_cli.training.plan import fit
-from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
+from rlhf_cli.training.plan.choice import (
+    ChosenPlan,
+    choose,
+    details_stream,
+    finish_dry_run,
+    hardware_of,
+    plan_dry_run,
+    plan_run,
+)
 from rlhf_cli.training.plan.disk import describe_disk
 from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.plan.rl.facts import model_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.models import PlannedModels, comparable_bundle
+from rlhf_cli.training.plan.rl.response_room import has_room, room_facts, with_planned_lengths
 from rlhf_cli.training.plan.rl.reward_rows import check_reward_models, check_reward_rows
 from rlhf_cli.training.plan.rl.workload import RlWorkload
+from rlhf_cli.training.plan.search import Hardware
 from rlhf_cli.training.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
 from rlhf_cli.training.plan.tensor_parallel import count_node_ranks
 from rlhf_cli.training.run.advice import few_steps, length_in_iterations
@@ -99,15 +109,28 @@ def show_plan(
     teacher = open_teacher_prompts(config, bundle, prompts, conventions_of(None))
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
-    planned = RlWorkload(config, bundle, longest, world_size, for_gpu)
-    models = planned.models
-    _check_layouts(config, models)
     engine: Rows = []
     if config.generation.engine == "auto":
         chosen, why = choose_engine(config, for_gpu, [bundle.used_processor])
         config = with_engine(config, chosen)
         engine = [("generation.engine=auto", f"{chosen}, since {why}")]
+    open_workload = partial(RlWorkload, bundle=bundle, longest_prompt=longest, world_size=world_size, for_gpu=for_gpu)
+
+    usual = config.generation.max_new_tokens
+    with_lengths = partial(with_planned_lengths, config, resolver, bundle, prompts.train[0], longest, is_resumed)
+    config = with_lengths(lambda of: not for_gpu or has_room(plan_dry_run(open_workload(of), of, requested, for_gpu)))
+    resolver.supply(room_facts(config, is_resumed))
+    planned = open_workload(config)
+    models = planned.models
+    _check_layouts(config, models)
     unplanned = config
+
+    def choose_for(hardware: Hardware) -> ChosenPlan:
+        def plan(of: ConfigT) -> ChosenPlan:
+            return choose(planned if of == unplanned else open_workload(of), of, requested, hardware, None)
+
+        return plan(with_lengths(lambda of: has_room(plan(of))))
+
     choice = plan_dry_run(planned, config, requested, for_gpu)
     if choice.engine:
         engine = [("generation.engine=auto", NO_ROOM_FOR_VLLM)]
@@ -124,6 +147,10 @@ def show_plan(
         ("prompts", f"{len(prompts.train)} to train on, {held_out} to evaluate on, the longest has {num_tokens} tokens")
     ]
     rows.append(("epochs", describe_epochs(config, len(prompts.train))))
+    if config.generation.max_new_tokens > usual:
+        rows.append(
+            ("responses", f"planned for {config.generation.max_new_tokens:,} tokens, since the policy can reason")
+        )
     rows += describe_images(bundle, config.model)
     rows += [*describe(config, prompts), describe_batch(config, world_size)]
     num_held_out = min(len(prompts.eval or ()), config.eval.num_prompts)
@@ -161,7 +188,7 @@ def show_plan(
     for_teacher = teacher.rendered(samples[0]) if teacher else samples[0]
     show_inputs(display, WITH_PLACEHOLDER, rl_inputs(config, format, rewards.sources, samples, for_teacher))
     few_steps(length_in_iterations(config))
-    finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu))
+    finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu), choose_for)
 
 
 def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
@@ -169,17 +196,31 @@ def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
     return prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
 
 
-def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run[ConfigT]) -> ConfigT:
-    """Return the config with its generation engine and its memory plan; see `plan_run`.
-
-    Args:
-        longest: The result of `longest_context`.
-    """
+def plan_memory(
+    config: ConfigT, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run[ConfigT], is_resumed: bool
+) -> ConfigT:
+    """Return the config with its generation engine, its planned lengths and its memory plan; see `plan_run`."""
+    longest = longest_context(config, prompts)
     config = with_micro_batch(config, run.ranks.world_size)
-    open_workload = partial(RlWorkload, config, bundle, longest, run.ranks.world_size, node_ranks=count_node_ranks())
+    node_ranks = count_node_ranks()
     lines: list[str] = []
     engine = agree_on_engine(config, run.ranks, lines.append, processors=[bundle.used_processor])
-    planned = plan_run(with_engine(config, engine), run, open_workload)
+
+    def open_workload(of: RlConfig, has_gpu: bool) -> RlWorkload:
+        return RlWorkload(of, bundle, longest, run.ranks.world_size, has_gpu, node_ranks)
+
+    def fits(longer: ConfigT) -> bool:
+        hardware = hardware_of(run.ranks)
+
+        def estimate() -> bool:
+            return has_room(choose(open_workload(longer, True), longer, run.requested, hardware, None))
+
+        return hardware.gpu_bytes is None or bool(fit.plan_on_main(estimate, run.ranks))
+
+    config = with_engine(config, engine)
+    config = with_planned_lengths(config, run.automatic, bundle, prompts.train[0], longest, is_resumed, fits)
+    run.automatic.supply(room_facts(config, is_resumed))
+    planned = plan_run(config, run, partial(open_workload, config))
     for line in lines:
         run.say(line if planned.generation.engine == engine else f"generation.engine=auto: {NO_ROOM_FOR_VLLM}")
     return planned
