@@ -55,7 +55,8 @@ def test_each_shown_value_is_typed_alone(tmp_path, command):
     first = store(command, tmp_path)
     used = {key: as_typed(value) for key, value in flatten(to_dict(first.config))}
     for key in first.record.values["derived"].keys() - {"ppo.kl_coef"}:
-        plan = plan_for(compose(f"{command} {key}={used[key]}", tmp_path))
+        keys = [key, "data.max_prompt_length"] if key == "generation.max_new_tokens" else [key]  # one context
+        plan = plan_for(compose(" ".join([command, *(f"{each}={used[each]}" for each in keys)]), tmp_path))
         assert plan.step is Step.RESUME, key
         assert plan.values == StoredRun.open(tmp_path).config, "its first command must still match"
 

@@ -33,8 +33,9 @@ from tests.support.tiny_models import tiny_model, tiny_tokenizer
 
 pytestmark = pytest.mark.distributed
 # A CPU has no memory plan. tests/training/plan/test_advice.py types the plans of GPUs.
-SHOWN_RULES = [rule for rule in RULES if rule.options]
-COMMANDS = sorted({command_for(rule) for rule in RULES})
+TRAINING_RULES = [rule for rule in RULES if STAGES[command_for(rule)[0]].trains]
+SHOWN_RULES = [rule for rule in TRAINING_RULES if rule.options]
+COMMANDS = sorted({command_for(rule) for rule in TRAINING_RULES})
 # Adam's usual epsilon would turn the rounding of a gradient near 0 into a whole step.
 COMMON = ["logging.tensorboard=false", "logging.progress=none", "optim.eps=1e-5"]
 PPO = ["ppo.num_iterations=2", "ppo.rollout_batch_size=16", "ppo.result=last", "eval.num_prompts=4"]

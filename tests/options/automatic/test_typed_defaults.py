@@ -10,6 +10,7 @@ import yaml
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.switches import LAST_LAYERS
 from rlhf_cli.options.automatic import facts
+from rlhf_cli.options.automatic.lengths import PROMPT, RESPONSE
 from rlhf_cli.options.automatic.models import CriticStart
 from rlhf_cli.options.automatic.optimization import LABEL_WEIGHTS
 from rlhf_cli.options.automatic.penalty import ESTIMATOR, KL_IN
@@ -57,6 +58,8 @@ def changes_by_typing(command, groups_of):
     changes = {}
     for group in groups_of(sorted(keys)):
         compared = set(used).difference(*(keys for keys in TOGETHER if keys.intersection(group)))
+        if RESPONSE in group:  # a typed limit leaves the rest of the context to the prompts
+            compared.discard(PROMPT)
         for typed in {tuple(f"{key}={as_yaml(values[key])}" for key in group) for values in (composed, used)}:
             _, now = values_of(stage, [*arguments, *typed])
             changes |= {key: (used[key], now[key]) for key in compared if now[key] != used[key]}
