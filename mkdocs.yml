@@ -37,6 +37,7 @@ nav:
       - guides/rm.md
       - guides/grpo.md
       - guides/ppo.md
+      - guides/reasoning.md
       - guides/tools.md
       - guides/agent.md
       - guides/environments.md
