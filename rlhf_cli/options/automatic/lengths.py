@@ -269,7 +269,7 @@ CONTEXT_SHARES = AutomaticRule(
     Phase.START,
     {
         PROMPT: "what the context length leaves after the response",
-        RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or {MAX_REASONING_LENGTH} for reasoning, as far as the contexts allow",
+        RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or {MAX_REASONING_LENGTH} for reasoning, as far as contexts allow",
     },
     reads=(PROMPT, RESPONSE, CONTEXT, REWARD_CONTEXT, IS_MEASURED, LENGTH_SAMPLER, GIVEN_RESPONSES),
     choose=share_context,
