@@ -152,7 +152,10 @@ def test_generated_episodes_feed_the_other_stages(root, run):
 
     options = [f"model.path={root}/caller", "train.max_steps=1", "train.global_batch_size=8"]
     sft = run("sft", "sft", *options, f"data.path={generated}", "generation.num_prompts=0")
-    assert read_manifest(sft)["data"][0]["kept"] >= sum(map(bool, num_results))
+    data = read_manifest(sft)["data"][0]
+    is_finished = [row["ending"] in ("eos", "stop") for row in episodes]
+    assert data["kept"] >= sum(map(all, zip(is_finished, num_results, strict=True))) > 0
+    assert data["dropped"]["unfinished response"] == is_finished.count(False)
 
     scored = run("score", "scored", f"data.path={generated}", source(root, "count"), "score.comparisons=true")
     assert [row["score"] for row in rows(scored / "scores.jsonl")] == num_results

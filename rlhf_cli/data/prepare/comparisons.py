@@ -15,7 +15,7 @@ import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, Tokens, repeats_from_weights
 from rlhf_cli.data.images import ImageTokens
-from rlhf_cli.data.parse.formats import answer_row, describe_formats
+from rlhf_cli.data.parse.formats import answer_rows, describe_formats
 from rlhf_cli.data.prepare.cache import Columns
 from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, shown, weight_column
 from rlhf_cli.data.prepare.held_out import (
@@ -303,11 +303,9 @@ def _example(first: ParsedRow, source: Source, row: ParsedRow, spellings: Spelli
         if row.margin and expected == "rankings":
             why = f"{first.source} is a ranking, so pairs are read as rankings of two, which have no margin"
             raise RowError(row.source, "a margin beside rankings", why)
-        sides = answer_row(row, row.chosen), answer_row(row, row.rejected)
-        return Example(source, sides, (0.0, 1.0), row.margin or 0.0, line=row.line)
+        return Example(source, answer_rows(row), (0.0, 1.0), row.margin or 0.0, line=row.line)
     if isinstance(row, RankedRow):
-        responses = tuple(answer_row(row, response) for response in row.responses)
-        return Example(source, responses, row.ranks, line=row.line)
+        return Example(source, answer_rows(row), row.ranks, line=row.line)
     assert isinstance(row, LabelledRow)
     return Example(source, (TextRow(row.text, row.source, row.columns),), label=label_of(row, spellings), line=row.line)
 

@@ -84,7 +84,7 @@ def prepare_text(
         read = partial(text_examples, data, sources, encoder)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "sft", data.loss_on)
         examples = both_sides(
-            split_mixture(data, read, tokenization.encode), text_examples(data, eval_sources, encoder)
+            split_mixture(data, read, tokenization.encode, sources=sources), text_examples(data, eval_sources, encoder)
         )
         chunks = tokenization.chunks(examples, partial(_fit, data))
         train_rows = write_tokens(folder, chunks, partial(_columns, has_images), data.validation_split_percentage)
@@ -134,8 +134,9 @@ def _fit_with_images(example: Example, limit: int, is_long: bool) -> list[Tokens
 def train_texts(data: DataConfig, template: Template) -> Iterator[str]:
     """The texts of the training side as the model will see them, to train a tokenizer on: dialogues in their template,
     whose own words a tokenizer of words or characters has to know."""
-    read = partial(text_examples, data, open_sources(data, data.path), None)
-    return shown(partial(split_mixture, data, read), data.validation_split_percentage, template)
+    sources = open_sources(data, data.path)
+    read = partial(text_examples, data, sources, None)
+    return shown(partial(split_mixture, data, read, sources=sources), data.validation_split_percentage, template)
 
 
 def text_examples(
@@ -161,7 +162,7 @@ def text_examples(
             # No option sets the format of the text in eval.tax_path, which is never trained on.
             if data.LENGTH_KEY and type(row) is rows.TextRow and (problem := unread_prompt(row)):
                 raise DataError(f"{row.source}: {problem}")
-        if data.format != "text2text" and (reason := skip_reason(row)):
+        if reason := skip_reason(row, is_as_given=data.format == "text2text"):
             return reason
         if isinstance(row, rows.TokenizedRow):
             return from_tokens(source, row)
