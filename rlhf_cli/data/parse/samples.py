@@ -10,6 +10,7 @@ from rlhf_cli.data.rows import PROMPT_ROW
 ENDING = "ending"
 ENDINGS = "endings"  # of the responses of a ranking, or of the chosen and the rejected one
 CORRECT = "correct"
+PROBLEM_NUMBER = "problem_number"  # beside each verdict on a response to a prompt
 CUT = "length"
 UNFINISHED = (CUT, "turns", "crash")  # see `sample.Ending`
 # The values of `correct` as text, which they are in a table, and why SFT skips the row.

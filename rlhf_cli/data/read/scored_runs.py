@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.data.parse.samples import has_verdict
+from rlhf_cli.data.parse.samples import PROBLEM_NUMBER, has_verdict
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.store.layout import COMPARISONS, SCORES, is_run
 from rlhf_cli.store.manifest import read_manifest
@@ -42,7 +42,7 @@ def selection_problem(file: Path) -> str | None:
 
 def _has_verdicts(line: dict[str, Any]) -> bool:
     """The verdict on a response comes with the number of its problem. A column `correct` alone is that of the data."""
-    return has_verdict(line) and ("problem_number" in line or "prompt" not in line)
+    return has_verdict(line) and (PROBLEM_NUMBER in line or "prompt" not in line)
 
 
 def _first_score(run_dir: Path) -> dict[str, Any]:

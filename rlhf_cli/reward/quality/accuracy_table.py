@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.common.stats.intervals import fraction_estimate
+from rlhf_cli.data.parse.samples import CORRECT, PROBLEM_NUMBER
 from rlhf_cli.data.rows import with_columns
 from rlhf_cli.data.subsets import with_benchmark
 from rlhf_cli.ops.ranking import pass_at_k
@@ -21,8 +22,6 @@ from rlhf_cli.reward.correct import Verdict
 from rlhf_cli.reward.math.votes import Vote
 
 ACCURACY_TABLE = "accuracy_table"  # its key in evaluation.json and summary.json
-CORRECT = "correct"
-PROBLEM_NUMBER = "problem_number"
 GRADE_COLUMNS = (CORRECT, PROBLEM_NUMBER, *Vote._fields)
 MISSING = -1  # a verdict or an answer
 

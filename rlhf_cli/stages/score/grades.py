@@ -8,13 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import check_space, write_rows
+from rlhf_cli.data.parse.samples import CORRECT
 from rlhf_cli.data.rows import with_columns
 from rlhf_cli.data.subsets import Benchmarks, label_in
 from rlhf_cli.options.schema import ScoreConfig
 from rlhf_cli.reward.correct import Verifiers, find_verifiers
 from rlhf_cli.reward.math.votes import AnswerGroups
 from rlhf_cli.reward.problems import ProblemKeys
-from rlhf_cli.reward.quality.accuracy_table import CORRECT, AccuracyTable, Grade, with_grade
+from rlhf_cli.reward.quality.accuracy_table import AccuracyTable, Grade, with_grade
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.where import matches
 from rlhf_cli.stages.score.pass_rates import PassRates

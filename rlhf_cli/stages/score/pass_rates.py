@@ -11,13 +11,14 @@ from typing import Any
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
+from rlhf_cli.data.parse.samples import CORRECT, PROBLEM_NUMBER
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns
 from rlhf_cli.data.subsets import with_benchmark
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward.columns import IS_REPLY, cells_to_store, with_ignored_images
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
-from rlhf_cli.reward.quality.accuracy_table import CORRECT, GRADE_COLUMNS, PROBLEM_NUMBER, Grade
+from rlhf_cli.reward.quality.accuracy_table import GRADE_COLUMNS, Grade
 from rlhf_cli.reward.source import REASONING_MARKS, STARTS_IN_REASONING, ScoredText
 from rlhf_cli.stages.score.rows import scorable_rows
 

@@ -21,8 +21,9 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward.columns import cells_to_store, restored_columns, with_ignored_images
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.store.layout import SCORES
 
-OUTPUT = "scores.jsonl"
+OUTPUT = SCORES
 # Keys of a line that `summarise` reads; a column of the file with such a name gets another one.
 SCORE_KEYS = ("score", "scores", "chosen_score", "rejected_score", "score_margin", "by_source")
 
