@@ -44,6 +44,12 @@ def notice_handler() -> notices.Handler:
     return notices.handler
 
 
+@pytest.fixture
+def any_hub_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept the names of models and datasets that a test never loads, although the tests run offline."""
+    monkeypatch.setattr("rlhf_cli.launch.job.offline_problems", lambda config, pending: [])
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "core: run by scripts/test.sh; set by tests/support/tiers.py")
     config.addinivalue_line("markers", "heavy: slow, or starts ranks; set by tests/support/tiers.py")

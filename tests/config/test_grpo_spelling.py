@@ -12,6 +12,8 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runs.directory import freeze
 from tests.support.run_files import write_manifest
 
+pytestmark = pytest.mark.usefixtures("any_hub_name")
+
 INPUTS = ["model.path=org/name", "reward.sources=[{type: math}]"]
 
 

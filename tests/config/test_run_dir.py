@@ -179,6 +179,7 @@ def test_a_foreign_directory_is_left_alone(tmp_path: Path) -> None:
     assert "thesis.tex is a file" in told(tmp_path / "thesis.tex", VALUES)
 
 
+@pytest.mark.usefixtures("any_hub_name")
 def test_a_directory_is_for_one_process(tmp_path: Path) -> None:
     run_dir, values = tmp_path / "run", {"stage": "sft"}
     held = take_directory(run_dir, "new", values)

@@ -16,6 +16,8 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job, layout
 from rlhf_cli.node import gpus
 
+pytestmark = pytest.mark.usefixtures("any_hub_name")
+
 WORDS = ["model.path=org/name", "data.path=rows.jsonl", "run_dir=s", "sweep.parallel=2"]
 
 

@@ -22,6 +22,8 @@ from rlhf_cli.reporting.next_commands import without_next_commands
 from rlhf_cli.runs.directory import freeze
 from tests.support.run_files import write_manifest
 
+pytestmark = pytest.mark.usefixtures("any_hub_name")
+
 INPUTS = ["model.path=org/name", "data.path=rows.jsonl"]
 
 
