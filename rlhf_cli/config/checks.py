@@ -35,6 +35,7 @@ from rlhf_cli.store.branch_point import critic_of, is_branch_point
 from rlhf_cli.store.judgements import has_judgements
 from rlhf_cli.store.layout import is_checkpoint, is_run
 from rlhf_cli.store.policies import checkpoints_of
+from rlhf_cli.store.reading import reading
 
 BOUND_TO_PARENT = ("model.path", "model.revision", "model.trainable.", "model.train_vision", "lora.", "ppo.sharing")
 
@@ -102,7 +103,8 @@ def check_request(
         _check_rewards(problems, reward)
     _check_header_options(problems, config)
     _check_custom_functions(problems, config, options)
-    _check_frozen_policies(problems, config, weights_needed)
+    with reading(Path(path).expanduser() for path in config.frozen_policies.values() if path):  # converted in turn
+        _check_frozen_policies(problems, config, weights_needed)
     if isinstance(config, schema.MergeLoraConfig):
         _check_merge(problems, config.merge)
     if isinstance(config, schema.ExportConfig) and config.export.format == "gguf":
@@ -138,8 +140,9 @@ def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> P
 def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:
     """The same for a talk with policies at these places."""
     problems = Problems()
-    for path in policies:
-        problems.ask("", artifacts.find_readable, path, "policy")
+    with reading(Path(path).expanduser() for path in policies):
+        for path in policies:
+            problems.ask("", artifacts.find_readable, path, "policy")
     _check_environment(problems, config.environment)
     reward = problems.ask("reward", artifacts.find_readable, config.reward, "reward")
     if reward is not None:

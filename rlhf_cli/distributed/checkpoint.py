@@ -17,7 +17,7 @@ import json
 import random
 import shutil
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,8 +32,17 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.ranks import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.store.bases import carry_model
-from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, DIGESTS, LOOP_STATE, PARTIAL_PREFIX, unnamed_checkpoints
+from rlhf_cli.store.layout import (
+    CHECKPOINTS,
+    CHECKSUMS,
+    DIGESTS,
+    LOOP_STATE,
+    PARTIAL_PREFIX,
+    has_model,
+    unnamed_checkpoints,
+)
 from rlhf_cli.store.needed import why_needed
+from rlhf_cli.store.reading import excluding_readers
 from rlhf_cli.store.upgrade import upgrade_loop_state
 
 SCHEMA_VERSION = 3  # before 3, digests.json lists all files; in 1, optimizer state always has Adam's moments
@@ -68,6 +77,8 @@ def saved_state(path: Path) -> dict[str, Any]:
 def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[str, Any], keep: int) -> None:
     """Write checkpoints/step_<step> and remove older ones beyond the newest `keep`. All ranks call it.
 
+    A checkpoint of the same step is replaced, unless another command is reading it. The run can resume from either.
+
     Args:
         loop_state: JSON values, the same on all ranks.
 
@@ -85,32 +96,41 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
             shutil.rmtree(aside, ignore_errors=True)
             for directory in (aside, *(aside / name for name in parts)):
                 directory.mkdir()
-    try:
-        with failing_together():
-            _write(aside, ranks, parts)
-        files = broadcast_object([str(p.relative_to(aside)) for p in sorted(aside.rglob("*")) if p.is_file()])
-        checksums = {}
-        with failing_together():
-            for file in files[ranks.rank :: ranks.world_size]:
-                follow_umask(aside / file)
-                sync(aside / file)
-                checksums[file] = _checksum(aside / file)
-        everywhere = gather_objects(checksums)
-        with failing_together():
+    with ExitStack() as locks:
+        try:
+            checksums = _write_files(aside, ranks, parts)
+            with failing_together():
+                is_free = ranks.is_main and locks.enter_context(excluding_readers(final))
+                if is_free:
+                    state = {"schema_version": SCHEMA_VERSION, "step": step, "world_size": ranks.world_size}
+                    write_json(aside / LOOP_STATE, state | {"loop": loop_state})
+                    seal(aside, final, checksums)
+        except RunFailed:
             if ranks.is_main:
-                state = {"schema_version": SCHEMA_VERSION, "step": step, "world_size": ranks.world_size}
-                write_json(aside / LOOP_STATE, state | {"loop": loop_state})
-                seal(aside, final, {file: digest for found in everywhere for file, digest in found.items()})
-    except RunFailed:
-        if ranks.is_main:
-            shutil.rmtree(aside, ignore_errors=True)  # a full disk: what is half written must not keep it full
-        raise
+                shutil.rmtree(aside, ignore_errors=True)  # a full disk: what is half written must not keep it full
+            raise
+        with failing_together():
+            if is_free:
+                _put_in_place(run_dir, aside, final)
+                for path in superseded(run_dir, step, keep):
+                    if path != final:
+                        remove(path)
+            elif ranks.is_main:
+                shutil.rmtree(aside)
+
+
+def _write_files(aside: Path, ranks: Ranks, parts: Parts) -> dict[str, str]:
+    """Write the parts to the disk, and return the checksums of all ranks' files."""
     with failing_together():
-        if ranks.is_main:
-            _put_in_place(run_dir, aside, final)
-            for path in superseded(run_dir, step, keep):
-                if path != final:
-                    remove(path)
+        _write(aside, ranks, parts)
+    files = broadcast_object([str(p.relative_to(aside)) for p in sorted(aside.rglob("*")) if p.is_file()])
+    checksums = {}
+    with failing_together():
+        for file in files[ranks.rank :: ranks.world_size]:
+            follow_umask(aside / file)
+            sync(aside / file)
+            checksums[file] = _checksum(aside / file)
+    return {file: digest for found in gather_objects(checksums) for file, digest in found.items()}
 
 
 def _checksum(file: Path) -> str:
@@ -170,11 +190,17 @@ def superseded(run_dir: Path, step: int, keep: int) -> list[Path]:
 
 
 def remove(path: Path) -> None:
-    """Delete a checkpoint. It is renamed first, so that a kill leaves nothing that looks like a checkpoint."""
+    """Delete a checkpoint, unless a reader has come since it was chosen.
+
+    It is renamed first, so that a kill leaves nothing that looks like a checkpoint.
+    """
     temp_dir = path.with_name(PARTIAL_PREFIX + path.name)
     shutil.rmtree(temp_dir, ignore_errors=True)
-    with suppress(OSError):  # a full disk may have no space for the new name
-        path = path.rename(temp_dir)
+    with excluding_readers(path) as is_free:
+        if not is_free or has_model(path):
+            return
+        with suppress(OSError):  # a full disk may have no space for the new name
+            path = path.rename(temp_dir)
     (path / DIGESTS).unlink(missing_ok=True)
     shutil.rmtree(path)
 

@@ -23,6 +23,7 @@ from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.branch_point import is_branch_point
 from rlhf_cli.store.layout import has_model, is_checkpoint
 from rlhf_cli.store.manifest import with_derived_values
+from rlhf_cli.store.reading import reading
 from rlhf_cli.store.versions import set_aside_versions
 
 # The inputs from which a model, its tokenizer and its chat template are built.
@@ -59,7 +60,7 @@ def _prepare(
     if not places:
         return
     try:
-        with ExitStack() as locks, tempfile.TemporaryDirectory() as scratch:
+        with reading(places.values()), ExitStack() as locks, tempfile.TemporaryDirectory() as scratch:
             for place in places.values():
                 lock = locks.enter_context((place / ".lock").open("a"))
                 with suppress(OSError):  # a file system without locks

@@ -14,6 +14,7 @@ from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, MODELS, has_model
 from rlhf_cli.store.manifest import has_result, read_manifest
+from rlhf_cli.store.reading import is_being_read
 from rlhf_cli.store.versions import current_place, is_set_aside
 
 
@@ -44,6 +45,8 @@ def why_needed(weights: Path, readers: Sequence[Reader] = ()) -> str | None:
 
 
 def _why_checkpoint(run: Path, folder: Path) -> str | None:
+    if is_being_read(folder):  # first, since a reader writes the model before it lets go
+        return "another command is reading it"
     lacks_model = any(notice.name == "model_not_saved" for notice in stored_notices(read_manifest(run)))
     if lacks_model and not is_superseded(run):
         return "the run could not save all of its models, so it may be their only copy"
