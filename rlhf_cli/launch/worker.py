@@ -17,6 +17,8 @@ from typing import Any
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.common.messages import tell_error
+from rlhf_cli.distributed.process import end_rank, report_failure, start_rank
+from rlhf_cli.launch.exiting import exit_in_time
 from rlhf_cli.options.automatic.composed import PlannedCommand, planning, read_chosen
 from rlhf_cli.options.schema import STAGES, from_file
 
@@ -36,8 +38,6 @@ def main(argv: list[str]) -> int:
             return tell_error(error)
         return 0
     # Before the slow imports: from here on output goes to the rank's log, and stop requests are answered.
-    from rlhf_cli.distributed.process import end_rank, report_failure, start_rank
-
     process = start_rank(path.parent)
     notices.install(notices.Handler(None, path.parent))  # on rank 0, until it has a manifest
     try:
@@ -46,10 +46,6 @@ def main(argv: list[str]) -> int:
     except BaseException as error:  # whatever it is, the launcher has to show it
         process.watch.exit_if_stopped_early()  # the signal may have killed a program that the rank waited for
         end_rank(report_failure(path.parent, error))
-    from rlhf_cli.reporting.trackers.delivery import abandoned
-
-    if abandoned.is_set():
-        end_rank(0)
     return 0
 
 
@@ -87,4 +83,4 @@ def _hidden(package: str) -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    exit_in_time(main(sys.argv[1:]))

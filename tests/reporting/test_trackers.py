@@ -133,7 +133,6 @@ def test_a_tracker_that_hangs_blocks_nothing(where, tmp_path, wandb_runs, monkey
     released = threading.Event()
     monkeypatch.setattr(sys.modules["wandb"] if where == "init" else WandbRun, where, lambda *_, **__: released.wait())
     monkeypatch.setattr(delivery, "CLOSE_SECONDS", 0.1)
-    monkeypatch.setattr(delivery, "abandoned", threading.Event())
     said = []
     log = open_wandb(tmp_path, said)
     for step in (1, 2, 3):
@@ -141,31 +140,10 @@ def test_a_tracker_that_hangs_blocks_nothing(where, tmp_path, wandb_runs, monkey
     log.close()
     assert [line["step"] for line in read_metrics(tmp_path)] == [1, 2, 3]
     assert "3 steps" in said[-1]
-    assert delivery.abandoned.is_set()
     released.set()
     for thread in threading.enumerate():
         if thread.name == "logging.wandb":
             thread.join()
-
-
-ABANDONING_RANK = """
-import atexit, os, sys, types
-from rlhf_cli.launch import worker
-from rlhf_cli.reporting.trackers import delivery
-
-atexit.register(os._exit, 7)  # stands for a handler that never returns
-worker.from_file = lambda *args: None
-worker._imported = lambda module: types.SimpleNamespace(run=lambda *args: delivery.abandoned.set())
-sys.exit(worker.main(sys.argv[1:]))
-"""
-
-
-def test_a_rank_skips_the_exit_handlers_of_an_abandoned_tracker(tmp_path):
-    (tmp_path / "logs").mkdir()
-    (tmp_path / "config.yaml").write_text("stage: sft")
-    command = [sys.executable, "-c", ABANDONING_RANK, tmp_path / "config.yaml"]
-    done = subprocess.run(command, env=os.environ | {"RANK": "0", "WORLD_SIZE": "1"}, stdin=subprocess.DEVNULL)
-    assert done.returncode == 0
 
 
 @pytest.fixture

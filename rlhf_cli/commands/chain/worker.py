@@ -7,6 +7,8 @@ import sys
 
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
+from rlhf_cli.launch.exiting import exit_in_time
+
 
 def main(arguments: list[str]) -> int:
     logging.disable(logging.WARNING)  # there is no log for the output of libraries, which begins with their import
@@ -20,4 +22,4 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    exit_in_time(main(sys.argv[1:]))

@@ -14,9 +14,6 @@ RETRY_SECONDS = 15.0
 CLOSE_SECONDS = 30.0  # for all trackers together
 LONGEST_REASON = 400
 
-# Set when a tracker was given up on. The process must then skip its exit handlers, where W&B waits for its server.
-abandoned = threading.Event()
-
 
 class Point(NamedTuple):
     """The metrics of one step, and when they were logged, in seconds since the epoch."""
@@ -65,7 +62,6 @@ class Delivery:
         """Wait for the last attempt until a `time.monotonic()`, and warn if it did not succeed."""
         self._thread.join(max(0.0, deadline - time.monotonic()))
         if not self._is_finished:
-            abandoned.set()
             unsent = f"{len(self._pending)} steps were not sent" if self._pending else "it may lack the last steps"
             notify("server_failed", f"{self._option}: the run there is incomplete: {unsent}; metrics.jsonl has them")
 
