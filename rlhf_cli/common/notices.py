@@ -118,6 +118,7 @@ KINDS = {
     "saved_model": Kind(WARNING, CHECK, "Other programs may read the saved or exported model differently."),
     "installation": Kind(WARNING, CHECK, "A driver, compiler or package is missing."),
     "short_responses": Kind(NOTE, CHECK, "The initial policy seldom ends a response, so the length limit is short."),
+    "interrupted_code": Kind(NOTE, CHECK, "A stop request interrupted your reward function, tool or agent."),
     "unreadable_run": Kind(NOTE, CHECK, "A run's files could not be read for its status or report."),
     "sweep": Kind(NOTE, CHECK, "A sweep may not run what was intended."),
     "slow_path": Kind(LOGGED, EVENT, "A fast path failed its check, which fails `rlhf check-gpu`."),

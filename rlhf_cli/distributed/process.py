@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn, TextIO, cast
 
 from rlhf_cli.common.children import STOP_SIGNALS, restore_default_handlers
-from rlhf_cli.common.notices import INBOX
+from rlhf_cli.common.notices import INBOX, notify
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.errors import EXIT_FAILED, RlhfError, RunFailed, message
 
@@ -36,6 +36,7 @@ STORE_VARIABLE = "RLHF_STORE"
 STOP_PREFIX = ".stop_"  # of the file that asks all ranks to stop; the signal's number follows
 RECORDS = "e*_*.json"  # error_rank_N.json of a FailureReport; end_rank_N.json, end_agent_HOST.json of a ProcessExit
 STOP_POLL_SECONDS = 0.2
+INTERRUPT_SECONDS = 2.0  # after a stop request, for the user's code to return by itself
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))  # disk, quota, ulimit -f
 LOG_HEADER = "===== "  # begins the line with which each start opens its part of a log
@@ -49,6 +50,7 @@ ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|
 FailureKind = Literal["user", "crash", "interrupted", "restart"]
 
 _received_signals: set[int] = set()  # by this rank itself, rather than by its launcher
+_listener: StopListener | None = None  # None unless this process is a rank
 
 
 # --- a rank
@@ -75,17 +77,40 @@ def discarded_after_signal() -> Iterator[None]:
             raise StopRequested
 
 
+def is_stopping() -> bool:
+    """Whether this process is a rank that has been asked to stop."""
+    return _listener is not None and bool(_listener.requested)
+
+
+def must_interrupt() -> bool:
+    """Whether the user's code has had its time to return after a stop request."""
+    return _listener is not None and _listener.is_overdue
+
+
+def tell_interruption(who: str, stack: str) -> None:
+    notify("interrupted_code", f"interrupting {who}:{stack}")
+
+
+def fail_rank(error: RlhfError) -> None:
+    """End this process with an error, from any thread, if it is a rank."""
+    if _listener is not None:
+        end_rank(report_failure(_listener.run_dir, error))
+
+
 class StopListener:
     """Watches for a stop request, from a daemon thread.
 
     requested: the signal that asked the job to stop, or 0. Before `loop_started` there is nothing to save, and the
     process ends at once. After it the training loop looks at `requested` between its steps; since ranks see a request
     at different moments, they agree on it there, then save and return.
+    is_overdue: the request is INTERRUPT_SECONDS old.
     """
 
     def __init__(self, run_dir: Path, rank: int):
         self.requested = 0
-        self._run_dir, self._rank = run_dir, rank
+        self.is_overdue = False
+        self.run_dir = run_dir
+        self._rank = rank
         self._in_loop = False
         self._lock = threading.Lock()
 
@@ -98,10 +123,12 @@ class StopListener:
             self._in_loop = True
 
     def _watch(self) -> None:
-        while not (signum := requested_stop(self._run_dir)):
+        while not (signum := requested_stop(self.run_dir)):
             time.sleep(STOP_POLL_SECONDS)
         self.requested = signum
         self.exit_if_stopped_early()
+        time.sleep(INTERRUPT_SECONDS)
+        self.is_overdue = True
 
     def exit_if_stopped_early(self) -> None:
         """End the process if it was asked to stop before its loop started."""
@@ -113,7 +140,7 @@ class StopListener:
             text = f"stopped by {signal.Signals(signum).name} before the first step; there is nothing to save"
             report = FailureReport(time.time(), self._rank, socket.gethostname(), "interrupted", text, "", exit_code)
             with contextlib.suppress(OSError):  # a full disk
-                write_record(self._run_dir, report)
+                write_record(self.run_dir, report)
                 print(text, file=sys.stderr, flush=True)
             # Not 0: a peer that is ahead of us would wait in a collective for a rank that its agent calls finished.
             os._exit(exit_code)
@@ -133,9 +160,10 @@ def start_rank(run_dir: Path) -> RankProcess:
 
     Call it once, before any heavy import.
     """
+    global _listener
     rank = int(os.environ["RANK"])
     world_size = int(os.environ["WORLD_SIZE"])
-    watch = StopListener(run_dir, rank)
+    watch = _listener = StopListener(run_dir, rank)
 
     def stop(signum: int, frame: object) -> None:
         with contextlib.suppress(OSError):  # a full disk
@@ -185,7 +213,7 @@ def report_failure(run_dir: Path, error: BaseException) -> int:
 
 
 def end_rank(exit_code: int) -> NoReturn:
-    """End a broken rank now. The ordinary end would wait for threads and collectives that cannot finish any more."""
+    """End a rank now. The ordinary end would wait for threads and collectives that cannot finish any more."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError):  # a full disk
             stream.flush()

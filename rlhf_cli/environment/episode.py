@@ -191,7 +191,7 @@ class RunningEpisode:
         advice = "raise environment.timeout" if reply.get("timed_out") else "correct the environment or the row"
         raise RunFailed(
             f"environment: {self.environment.class_name}.{method} failed for {self.prompt.source}:"
-            f" {reply.get('details', reply['error'])}; {advice}"
+            f" {reply.get('details', reply['error'])}; {advice}{reply.get('stack', '')}"
         )
 
     # --- in the main thread

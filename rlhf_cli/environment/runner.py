@@ -20,7 +20,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.sample import Response, Sample
-from rlhf_cli.distributed.process import discarded_after_signal
+from rlhf_cli.distributed.process import discarded_after_signal, is_stopping
 from rlhf_cli.environment.agent.episode import AgentEpisode, AgentSetup
 from rlhf_cli.environment.agent.starts import StartCheck
 from rlhf_cli.environment.agent.terms import Terms
@@ -173,6 +173,8 @@ class Episodes:
         return samples
 
     def pause(self) -> dict[int, Sample | Progress]:
+        if is_stopping():  # each call returns now or is interrupted, and then tells where it was
+            wait([step.future for step in self.waiting.values()])
         for key, found in self.generation.pause().items():
             if isinstance(found, Response):
                 self._add_turn(key, found)

@@ -9,12 +9,14 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NoReturn
 
 from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.common.user_code import pinned
+from rlhf_cli.distributed.process import STOP_POLL_SECONDS, StopRequested, must_interrupt, tell_interruption
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import EnvironmentConfig, to_dict
 
@@ -91,16 +93,25 @@ class Session:
 
         Returns:
             Its result. For a failure, `error` holds the message, `timed_out` is set if it took too long, and `lost`
-            if the process and its state are gone.
+            if the process and its state are gone. `stack` tells where the code was interrupted.
+
+        Raises:
+            StopRequested: The run is stopping, and the call has not returned in time.
         """
+        if must_interrupt():
+            raise StopRequested
         if self._process is None:
             self._process = self.server.fork(self.seed)
         _, channel = self._process
         timeout = self.server.timeout
         try:
             channel.send_bytes(json.dumps([action, arguments], default=str).encode())
-            if channel.poll(timeout + GRACE_SECONDS):
-                return dict(json.loads(channel.recv_bytes()))
+            deadline = time.monotonic() + timeout + GRACE_SECONDS
+            while time.monotonic() < deadline:
+                if channel.poll(STOP_POLL_SECONDS):
+                    return dict(json.loads(channel.recv_bytes()))
+                if must_interrupt():
+                    _interrupt(channel)
             failure = {"error": f"timed out after {timeout:g} seconds", "timed_out": True}
         except (EOFError, OSError):
             failure = {"error": "the tool's process exited"}
@@ -113,3 +124,12 @@ class Session:
             self._process = None
             self.server.kill(number)
             channel.close()
+
+
+def _interrupt(channel: Connection) -> NoReturn:
+    """Interrupt the call that a process is in, tell where it was, and raise StopRequested."""
+    with suppress(EOFError, OSError), socket.socket(fileno=os.dup(channel.fileno())) as end:
+        end.shutdown(socket.SHUT_WR)
+        if channel.poll(GRACE_SECONDS) and (stack := json.loads(channel.recv_bytes()).get("stack")):
+            tell_interruption("the environment", stack)
+    raise StopRequested

@@ -16,11 +16,13 @@ import json
 import math
 import os
 import random
+import select
 import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -28,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 from rlhf_cli.common.children import protect_only_this_process, signals_blocked
 from rlhf_cli.common.user_code import code_of, describe_error
 from rlhf_cli.common.user_code.pinned import pin
+from rlhf_cli.common.user_code.watchdog import Interrupted, Watchdog
 from rlhf_cli.environment.definitions import Tool, load_factories, load_functions, method_names
 
 if TYPE_CHECKING:
@@ -36,10 +39,6 @@ if TYPE_CHECKING:
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 MAX_COMMAND_BYTES = 256
 MAX_ATTRIBUTE_CHARS = 1 << 20
-
-
-class CallTimedOut(BaseException):
-    """Not an Exception, so that a tool's own `except Exception` does not swallow it."""
 
 
 class EpisodeProcess:
@@ -51,22 +50,20 @@ class EpisodeProcess:
         self.tools = {function.__name__: function for function in functions}
         self.instance: Any = None
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.watchdog: Watchdog  # of the current request
 
     def serve(self, channel: Connection) -> None:
         """Answer requests until the rank closes the channel."""
-        signal.signal(signal.SIGALRM, _raise_timeout)
         handlers: dict[str, Callable[..., Any]] = {"reset": self.reset, "call": self.call, "finish": self.finish}
         while True:
             action, arguments = json.loads(channel.recv_bytes())
+            self.watchdog = Watchdog(self.config.timeout, partial(_has_hung_up, channel))
             try:
-                signal.setitimer(signal.ITIMER_REAL, self.config.timeout)
-                try:
-                    reply = handlers[action](**arguments)
-                finally:
-                    signal.setitimer(signal.ITIMER_REAL, 0)
-            except CallTimedOut:
+                reply = self.watchdog.run(partial(handlers[action], **arguments))
+            except Interrupted as interruption:
                 self.loop = None  # it still holds the interrupted task
-                reply = {"error": f"timed out after {self.config.timeout:g} seconds", "timed_out": True}
+                problem = f"timed out after {self.config.timeout:g} seconds"
+                reply = {"error": problem, "timed_out": True, "stack": interruption.stack}
             except (Exception, SystemExit, asyncio.CancelledError) as error:
                 code = code_of(self.instance.reset) if self.instance is not None else None
                 reply = {
@@ -101,6 +98,7 @@ class EpisodeProcess:
     def _awaited(self, result: Any) -> Any:
         if not inspect.isawaitable(result):
             return result
+        self.watchdog.awaited = [result]
         self.loop = self.loop or asyncio.new_event_loop()  # one per episode: async clients are tied to their loop
         return self.loop.run_until_complete(result)
 
@@ -128,8 +126,11 @@ def _wants_seed(reset: Callable[..., Any]) -> bool:
     return parameter is not None and parameter.default in (None, parameter.empty)
 
 
-def _raise_timeout(*_: object) -> None:
-    raise CallTimedOut
+def _has_hung_up(channel: Connection) -> bool:
+    """Whether the rank has closed its direction of the channel, which asks to interrupt the user's code."""
+    poll = select.poll()
+    poll.register(channel, select.POLLRDHUP)
+    return bool(poll.poll(0))
 
 
 def _plain(value: Any) -> Any:
@@ -224,7 +225,8 @@ def main() -> None:
                     _seed(seed)
                     channel = Connection(descriptors[0])
                     if config.agent:
-                        agent_process.AgentProcess(config.agent, channel, _seed).run()
+                        watchdog = Watchdog(math.inf, partial(_has_hung_up, channel))  # the rank keeps its time
+                        agent_process.AgentProcess(config.agent, channel, _seed, watchdog).run()
                     else:
                         EpisodeProcess(config, functions, factories).serve(channel)
                 finally:

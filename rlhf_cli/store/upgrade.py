@@ -266,6 +266,8 @@ def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any], run_d
             source["show_reasoning"] = True  # false was stored and ignored
         if type_of(source).is_model and _written_before(manifest, "0.11.0"):  # it scored whatever its model could read
             source.update(strict_template=False, max_length=source["max_length"] or ANY_CONTEXT)
+        if source.get("type") == "function" and _written_before(manifest, "0.11.0"):
+            source["timeout"] = type_of(source).defaults["timeout"]  # a server's default was stored and ignored
     return values
 
 

@@ -24,7 +24,8 @@ PERMITTED = {
     "rlhf_cli/reward/math/": """
         _Latex2Sympy convert_postfix_list sympy_numeric_eq sympy_solve_and_compare _unsorted_args""",
     "rlhf_cli/reward/code/sandboxed/": "_obj _testMethodName sys.modules",
-    "rlhf_cli/common/user_code/": "sys.modules",
+    "rlhf_cli/common/user_code/": "sys.modules _current_frames",
+    "rlhf_cli/launch/exiting.py": "_run_exitfuncs",
     "rlhf_cli/launch/worker.py": "sys.modules",
     # Our own, which another file defines.
     "rlhf_cli/api/": "_composed",

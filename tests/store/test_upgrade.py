@@ -264,3 +264,15 @@ def test_a_changed_rule_does_not_reach_a_run_that_repeats_another(resume, monkey
     monkeypatch.setattr(optimization, "STEPS_PER_EPOCH", 2)
     assert step_of("ppo", *INPUTS, *words, f"resume={resume}") is Step.RESUME
     assert step_of("ppo", *INPUTS, words[0], "ppo.kl_coef=0.2", "resume=redo") is Step.REDO
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_stored_function_resumes_with_todays_deadline(release, tmp_path):
+    unpack(release, tmp_path)
+    timeouts = []
+    for name, (stage, *words) in read_json(release, "commands.json").items():
+        if any("function" in word for word in words):
+            rewind(Path("runs", name))
+            sources = plan_for(compose_stage(stage, words)).command.config.reward.sources
+            timeouts += [source.timeout for source in sources if source.type == "function"]
+    assert set(timeouts) == {1800}

@@ -56,7 +56,7 @@ def misbehave(how):
     if how == "huge":
         return "x" * 100_000_000
     if how == "block":  # like a call into C that never checks for signals
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGALRM])
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     if how in ("hang", "block"):
         time.sleep(600)
     if how == "daemon":

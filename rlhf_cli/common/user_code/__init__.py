@@ -117,7 +117,7 @@ def describe_error(error: BaseException, code: CodeType | None) -> str:
     return f"{type(error).__name__}: {error}{place}"
 
 
-def await_all(results: Sequence[Any]) -> list[Any]:
+def await_all(results: Sequence[Any], on_result: Callable[[], None]) -> list[Any]:
     """The results of calls to a function, awaited concurrently if it is async. Raises the first error among them."""
     if not any(map(inspect.isawaitable, results)):
         return list(results)
@@ -128,12 +128,18 @@ def await_all(results: Sequence[Any]) -> list[Any]:
                 return (await result if inspect.isawaitable(result) else result), None
             except (Exception, SystemExit) as error:  # SystemExit would stop the event loop
                 return None, error
+            finally:
+                on_result()
 
     async def gather() -> list[tuple[Any, BaseException | None]]:
         slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         return await asyncio.gather(*(await_one(result, slots) for result in results))
 
-    outcomes = asyncio.run_coroutine_threadsafe(gather(), _event_loop(os.getpid())).result()
+    future = asyncio.run_coroutine_threadsafe(gather(), _event_loop(os.getpid()))
+    try:
+        outcomes = future.result()
+    finally:
+        future.cancel()  # if the wait was interrupted
     for _, error in outcomes:
         if error is not None:
             raise error

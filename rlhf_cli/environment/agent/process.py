@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.user_code import code_of, describe_error, import_afresh
+from rlhf_cli.common.user_code.watchdog import Interrupted, Watchdog
 from rlhf_cli.environment.agent.endpoint import HOST, Endpoint, Exchange, server_config
 from rlhf_cli.environment.agent.parameters import Json
 from rlhf_cli.environment.agent.warm_up import warm_up
@@ -66,10 +67,11 @@ class AgentProcess:
         set_seed: Seeds the random generators.
     """
 
-    def __init__(self, agent: str, channel: Connection, set_seed: Callable[[int], None]):
+    def __init__(self, agent: str, channel: Connection, set_seed: Callable[[int], None], watchdog: Watchdog):
         self.agent = agent
         self.channel = channel
         self.set_seed = set_seed
+        self.watchdog = watchdog
         _, self.start = json.loads(channel.recv_bytes())
         self.events: asyncio.Queue[Exchange | Json] = asyncio.Queue()
         self.abandoned: list[Exchange] = []  # unanswered when the agent ended
@@ -82,7 +84,10 @@ class AgentProcess:
         thread = threading.Thread(target=self.loop.run_until_complete, args=[self._relay()], daemon=True)
         thread.start()
         self.set_seed(self.start["task_seed"])
-        outcome = self._call_agent()
+        try:
+            outcome = self.watchdog.run(self._call_agent)
+        except Interrupted as interruption:
+            outcome = {"stack": interruption.stack}
         sys.stdout.flush()
         self.loop.call_soon_threadsafe(self._report, outcome)
         thread.join()
@@ -96,6 +101,7 @@ class AgentProcess:
         try:
             result = function(self.start["row"])
             if inspect.isawaitable(result):
+                self.watchdog.awaited = [result]
                 result = asyncio.new_event_loop().run_until_complete(result)
         except BaseException as error:
             return {"error": _shortened(describe_error(error, code_of(function)))}

@@ -11,7 +11,7 @@ from rlhf_cli.errors import Problem, masked
 from rlhf_cli.options.schema import source_options
 from rlhf_cli.options.schema.data import TemplateName, template_problems
 from rlhf_cli.options.schema.options import IntOrAuto, Names, Options, UnsetInt, distinct, opt, public, unread
-from rlhf_cli.options.schema.source_types import SOURCE_TYPES, SourceType, type_of
+from rlhf_cli.options.schema.source_types import RESPONSES_PER_TIMEOUT, SOURCE_TYPES, SourceType, type_of
 from rlhf_cli.options.schema.where import check_where
 
 if TYPE_CHECKING:
@@ -128,7 +128,12 @@ class RewardSourceConfig(Options):
         "judge, http: request headers and the environment variables that hold them, e.g. {Authorization: REWARD_AUTH}",
     )
     timeout: float = opt(
-        30.0, "judge, http: seconds to wait for each response; a judge's default is 600", gt=0, affects_result=False
+        30.0,
+        "judge, http, function: seconds to wait for each request or call; a function's call with over"
+        f" {RESPONSES_PER_TIMEOUT} responses gets more in proportion; the default is 600 for a judge and 1800 for a"
+        " function",
+        gt=0,
+        affects_result=False,
     )
     retries: int = opt(
         4,

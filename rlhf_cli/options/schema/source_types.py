@@ -5,6 +5,9 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.options.schema.options import InputKind
 
+# A function shows no progress within a call, so a larger call gets more time in proportion.
+RESPONSES_PER_TIMEOUT = 256
+
 
 class SourceType(NamedTuple):
     """A type of reward source.
@@ -85,8 +88,9 @@ SOURCE_TYPES = {
     "function": SourceType(
         "a Python function",
         "function.source:FunctionSource",
-        "path function kwargs convention messages include_prompt responses_per_call reference tokenizer",
+        "path function kwargs convention messages include_prompt responses_per_call reference tokenizer timeout",
         required={"function": "a name in the file at path, or a dotted name"},
+        defaults={"timeout": 1800.0},
         path_kind="code",
         compares=True,
         may_use_gpu=True,

@@ -14,10 +14,11 @@ from typing import Any
 
 import torch
 
-from rlhf_cli.common.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
+from rlhf_cli.common.user_code import LoadedFunction, code_of, describe_error, import_name
 from rlhf_cli.common.user_code.pinned import read_source
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
+from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ConfigError, DataError, Problem, RunFailed
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
@@ -35,6 +36,7 @@ from rlhf_cli.reward.columns import (
 )
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.function import arguments, conventions, easyr1
+from rlhf_cli.reward.function.calls import Overdue, call_in_time
 from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VERL_BATCH_ARGUMENTS, Convention
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
@@ -275,9 +277,12 @@ class FunctionSource:
         # Another error shows that it got past the form, and only rejects the content.
         return isinstance(with_strings, WRONG_TYPE) and not isinstance(with_messages, WRONG_TYPE)
 
-    def _run(self, calls: Sequence[Callable[[], Any]]) -> list[Any]:
+    def _run(self, calls: Sequence[Callable[[], Any]], num_responses: int = 1) -> list[Any]:
+        """Make calls that have `num_responses` each."""
         try:
-            return await_all([call() for call in calls])
+            return call_in_time(calls, num_responses, self.config.timeout, self._who, self.key)
+        except (Overdue, StopRequested):
+            raise
         except (Exception, SystemExit) as error:  # sys.exit() would end the rank as if all were well
             if cause := out_of_memory(error):
                 raise RunFailed(f"{self._who} raised {describe_error(cause, self.code)}") from cause
@@ -311,7 +316,7 @@ class FunctionSource:
         columns |= self._missing_columns(texts, columns)
         prompts = [text.plain_prompt for text in texts]
         responses = [text.response for text in texts]
-        (result,) = self._run([partial(self.function, prompts, responses, **parameters.accepted(columns))])
+        (result,) = self._run([partial(self.function, prompts, responses, **parameters.accepted(columns))], len(texts))
         return self._unpack(result, "rewards") if isinstance(result, Mapping) else result
 
     def _call_trl(self, texts: Sequence[ScoredText]) -> Any:
@@ -344,7 +349,7 @@ class FunctionSource:
         passed["trainer_state"] = self.context.trainer_state()
         passed["log_extra"] = extra.__setitem__
         passed["log_metric"] = self._observe
-        (result,) = self._run([partial(self.function, **self.parameters.accepted(passed))])
+        (result,) = self._run([partial(self.function, **self.parameters.accepted(passed))], len(texts))
         self._write_extra(texts, extra)
         return result
 
@@ -373,7 +378,7 @@ class FunctionSource:
         images_by_text = [{name: values[i] for name, values in images.items()} for i in range(len(texts))]
         if "solution_strs" in self.parameters.by_name:
             batch = dict(zip(VERL_BATCH_ARGUMENTS, map(list, zip(*rows, strict=True)), strict=True))
-            (results,) = self._run([partial(self.function, **self.parameters.accepted(batch), **images)])
+            (results,) = self._run([partial(self.function, **self.parameters.accepted(batch), **images)], len(texts))
             if not isinstance(results, list | tuple):
                 return results
         elif "solution_str" in self.parameters.by_name or len(self.parameters.positional) < 2:
@@ -416,7 +421,7 @@ class FunctionSource:
             own = [{name: values[i] for name, values in images.items()} for i in range(len(texts))]
             results = self._run([partial(self.function, item, **own[i]) for i, item in enumerate(items)])
         else:
-            (results,) = self._run([partial(self.function, items, **images)])
+            (results,) = self._run([partial(self.function, items, **images)], len(texts))
             if not isinstance(results, list | tuple):
                 return results
         return [self._unpack(result, "overall") if isinstance(result, Mapping) else result for result in results]

@@ -22,7 +22,7 @@ PLACES = {
     "loading": ("rlhf_cli.training.rl.models.load_classifier", distributed.LOADING),
     "generation": ("rlhf_cli.rollout.builtin.slots.Slots.collect", distributed.GENERATION),
     "reward_model": ("transformers.models.gpt2.modeling_gpt2.GPT2MLP.forward", distributed.SCORING),
-    "function": ("rlhf_cli.reward.function.source.await_all", distributed.SCORING),
+    "function": ("rlhf_cli.reward.function.calls.await_all", distributed.SCORING),
     "reference": ("rlhf_cli.distributed.frozen._Shards.gathered", distributed.REFERENCE),
     "checkpoint": ("rlhf_cli.distributed.checkpoint.rng_state", distributed.SAVING),
 }
