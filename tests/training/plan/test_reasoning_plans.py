@@ -6,9 +6,11 @@ import re
 import pytest
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.options.schema import ReadModelConfig, WritingConfig
 from rlhf_cli.stages import sft
 from rlhf_cli.stages.ppo import plan as grpo
 from rlhf_cli.training.plan import fit
+from rlhf_cli.training.plan.inference import PolicyPlan
 from tests.support.chat_templates import TEMPLATES, with_template
 from tests.support.dry_run_inputs import write_model
 from tests.support.simulated_runs import GIB, QWEN3_8B
@@ -51,3 +53,11 @@ def test_grpo_plans_for_the_longest_reasoning_that_fits(dry_run, options, gib, l
     shown = dry_run("grpo", rows, "reward.sources=[{type: math}]", *options, gib=gib)
     assert re.findall(r"planned for ([\d,]+) tokens", shown) == ([f"{limit:,}"] if limit else [])
     assert int(re.search(r"train\.micro_batch_tokens=(\d+)", shown)[1]) > (limit or 2048)
+
+
+@pytest.mark.parametrize("engine", ["own", "vllm"])
+def test_generation_has_room_for_a_long_response_only_on_a_large_gpu(tmp_path, engine):
+    """The weights take 15.3 GiB, and the KV cache of 32,768 tokens 4.5."""
+    model = ReadModelConfig(path=str(write_model(tmp_path, copy.deepcopy(QWEN3_8B))))
+    short, long = (PolicyPlan(model, WritingConfig(engine=engine), length, 1, True) for length in (2048, 32768))
+    assert (short.holds(22 * GIB), long.holds(22 * GIB), long.holds(40 * GIB)) == (True, False, True)

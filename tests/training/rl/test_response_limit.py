@@ -2,7 +2,7 @@
 
 import json
 import math
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -22,12 +22,14 @@ from rlhf_cli.options.schema.reward import RuleConfig, ScorePlan
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.plan.rl import dry_run
+from rlhf_cli.training.plan.search import Hardware
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.training.run.model.response_limit import can_reason, trial_facts
 from tests.support.automatic import resolved
 from tests.support.chat_templates import SPLIT, TEMPLATES, with_template
 from tests.support.ppo_models import write_policy_run, write_reward_run
-from tests.support.rl_cases import lines, said
+from tests.support.rl_cases import lines, run, said
 from tests.support.stage_cases import write_prompts
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 
@@ -267,10 +269,16 @@ def test_a_policys_result_depends_on_no_other_policy(tmp_path, run_on_ranks):
     assert all(600 < length < 700 for policy, _, length in added if policy == thinker), "up to its own context"
 
 
+def train_as_planned_for_gpus(ranks, **case):
+    with patch.object(dry_run, "hardware_of", return_value=Hardware(2**36)):
+        run(ranks, **case)
+
+
 @pytest.mark.distributed
 def test_grpo_trains_a_reasoning_policy_beyond_the_usual_limit(tmp_path, run_on_ranks):
     policy = write_policy(tmp_path / "policy", 100, 600, opening="<think>")  # GRPO's usual limit is half of 600
     overrides = [f"model.path={policy}", f"data.path={write_prompts(tmp_path / 'p.jsonl')}", "ppo.num_iterations=1"]
     overrides += ["reward.sources=[{type: rouge}]", "ppo.rollout_batch_size=8", "ppo.num_mini_batches=1"]
-    run_on_ranks(1, "tests.support.rl_cases:run", stage="grpo", run_dir=str(tmp_path / "grpo"), words=overrides)
+    case = {"stage": "grpo", "run_dir": str(tmp_path / "grpo"), "words": overrides}
+    run_on_ranks(1, f"{__name__}:train_as_planned_for_gpus", **case)
     assert 500 < read_manifest(tmp_path / "grpo")["derived"][LIMIT] < 600
