@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Sequence
-from types import SimpleNamespace
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from itertools import pairwise
+
+from rapidfuzz.distance import LCSseq
 
 from rlhf_cli.common.words import split_words
 from rlhf_cli.errors import DataError
@@ -23,23 +26,36 @@ def rouge_words(text: str) -> list[str]:
     return split_words(unicodedata.normalize("NFC", text.lower()), "alphanumeric")
 
 
+def rouge_score(kind: str, reference: str, response: str) -> float:
+    """Return the F-measure of rouge1, rouge2 or rougeL (Lin, 2004)."""
+    ids: dict[str, int] = {}  # RapidFuzz would compare words by their hashes
+    wanted: list[Hashable] = [ids.setdefault(word, len(ids)) for word in rouge_words(reference)]
+    found: list[Hashable] = [ids.setdefault(word, len(ids)) for word in rouge_words(response)]
+    if kind == "rouge2":
+        wanted = list(pairwise(wanted))
+        found = list(pairwise(found))
+    num_common = LCSseq.similarity(wanted, found) if kind == "rougeL" else (Counter(wanted) & Counter(found)).total()
+    if not num_common:
+        return 0.0
+    precision = num_common / len(found)
+    recall = num_common / len(wanted)
+    return 2 * precision * recall / (precision + recall)
+
+
 class RougeSource:
     """F-measure between 0 and 1, words lower-cased and not stemmed."""
 
     def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
-        from rouge_score.rouge_scorer import RougeScorer  # here, since few runs need it
-
         self.name = name
         self.kind = config.rouge
         self.column = config.reference
         self.needs = [reference_columns(config.reference)]
         self.description = f"{self.kind} of the column {self.column}"
-        self.scorer = RougeScorer([self.kind], tokenizer=SimpleNamespace(tokenize=rouge_words))
 
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         references = [self.reference_of(text, index) for index, text in enumerate(texts)]
         scores = [
-            float(self.scorer.score(reference, text.final_answer)[self.kind].fmeasure)
+            rouge_score(self.kind, reference, text.final_answer)
             for reference, text in zip(references, texts, strict=True)
         ]
         progress(len(texts))

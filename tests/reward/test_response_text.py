@@ -127,14 +127,14 @@ def readers(tmp_path_factory):
             model="m",
             **options,
         )
-    rouge = add(False, seen.pop, type="rouge")
-    rouge.scorer.score = lambda _, text: {"rougeL": SimpleNamespace(fmeasure=record(text))}
     with (
+        mock.patch("rlhf_cli.reward.rouge.rouge_score", return_value=0.0) as rouge,
         mock.patch("rlhf_cli.reward.math.source.find_answer", return_value=Answer()) as math,
         mock.patch("rlhf_cli.reward.code.source.CodeSource.check_sandbox"),
         mock.patch("rlhf_cli.reward.code.source.read_task") as task,
     ):
         task().program().code = ""
+        add(False, lambda: rouge.call_args.args[2], type="rouge")
         add(False, lambda: math.call_args.args[0], type="math")
         add(False, lambda: task().program.call_args.args[0], type="code", sandbox="none")
         yield found

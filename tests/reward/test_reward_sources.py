@@ -13,6 +13,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from rouge_score.rouge_scorer import RougeScorer
 from rouge_score.tokenize import tokenize
 
 from rlhf_cli.common.words import has_repeated_ngram
@@ -24,7 +25,7 @@ from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, RlRewardCo
 from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import open_rewards
-from rlhf_cli.reward.rouge import rouge_words
+from rlhf_cli.reward.rouge import rouge_score, rouge_words
 from rlhf_cli.reward.rules import has_run, rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.reward.source import ScoredText
@@ -153,6 +154,17 @@ def test_rouge_reads_every_script(reference: str, response: str, expected: float
 @given(st.text(st.characters(max_codepoint=127) | st.sampled_from("’—…²½™°😀\ufe0f")))
 def test_rouge_reads_english_as_the_package_does(text: str) -> None:
     assert rouge_words(text) == tokenize(text, None)
+
+
+ROUGE_WORDS = st.sampled_from(["a", "I", "cat", "cats", "Кот", "手", "机", "ที่", "５ｇ", "!", "running", "run"])
+ROUGE_TEXTS = (st.lists(ROUGE_WORDS, max_size=5) | st.lists(ROUGE_WORDS, min_size=70, max_size=150)).map(" ".join)
+
+
+@given(ROUGE_TEXTS, ROUGE_TEXTS)
+def test_rouge_equals_the_package_to_the_last_bit(reference: str, response: str) -> None:
+    scorer = RougeScorer(["rouge1", "rouge2", "rougeL"], tokenizer=SimpleNamespace(tokenize=rouge_words))
+    for kind, expected in scorer.score(reference, response).items():
+        assert rouge_score(kind, reference, response) == expected.fmeasure, kind
 
 
 @pytest.mark.parametrize("columns", [{"gold": "？"}, {}])
