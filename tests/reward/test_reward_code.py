@@ -20,6 +20,7 @@ from rlhf_cli.data.rows import DialogueRow, Message, Row
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.node.sandbox import SANDBOXED
 from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.reward.code.blocks import Block, find_blocks
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.source import RunContext, ScoredText
 from tests.support.code_rewards import ADD, needs_bwrap, score
@@ -74,6 +75,13 @@ def test_a_response_may_go_on_or_begin_anew() -> None:
 
 
 @needs_bwrap
+def test_a_fence_in_a_docstring_of_many_lines_does_not_close_the_block() -> None:
+    code = 'def f():\n    """\n' + "    ```\n" * 1000 + '    """\n'
+    cut_off = 'text = """\n'
+    blocks = find_blocks(f"```python\n{cut_off}```\n```python\n{code}```\n``` a `b`")
+    assert blocks == [Block(cut_off, True, True), Block(code, True, True), Block("``` a `b`", False, False)]
+
+
 def test_tests_get_what_the_response_gives() -> None:
     """Each kind of value, exceptions, objects with methods, and functions that come back."""
     program = """

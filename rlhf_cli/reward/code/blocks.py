@@ -10,9 +10,11 @@ from typing import NamedTuple
 
 from rlhf_cli.reward.code.syntax import parse, try_parse
 
-# A fence may follow a tag, a list marker or a sentence on its line.
-OPENING = re.compile(r"(?P<before>[^`]*?)(?P<fence>`{3,}|(?<!\S)~{3,})[ \t]*(?P<language>[\w+#-]*)(?P<rest>[^`]*)")
-ONE_LINE = re.compile(r"```(?:python3?|py)[ \t]+([^`\n]+)```")
+# A fence may follow a tag, a list marker or a sentence on its line. `rest` matches anything, to avoid backtracking.
+OPENING = re.compile(
+    r"(?P<before>[^`]*(?=```)|[^`]*?)(?P<fence>`{3,}|(?<!\S)~{3,})[ \t]*(?P<language>[\w+#-]*)(?P<rest>.*)"
+)
+ONE_LINE = re.compile(r"```(?:python3?|py)[ \t]+(?![ \t]{2})([^`\n]+)```")
 TAGGED = re.compile(r"(?:^|(?<=[>.:!]))[ \t]*<(answer|code|solution)>(.*?)(?:</\1>|\Z)", re.DOTALL | re.MULTILINE)
 MAX_NESTED_TAGS = 3  # a policy may repeat an opening tag until it is cut off
 PYTHON = re.compile(r"|py.*|ipython3?|code", re.IGNORECASE)
@@ -38,32 +40,40 @@ def find_blocks(text: str, depth: int = 0) -> list[Block]:
     blocks = []
     lines: list[str] = []
     opening = None
+    unclosed: set[str] = set()  # the triple quotes that are open after `lines`
     for line in ONE_LINE.sub("```python\n\\1\n```", text).split("\n"):
         if opening is None:
             opening = OPENING.fullmatch(line)
-            if opening and opening["before"].strip() and opening["rest"].strip():
-                opening = None  # a sentence about fences
+            if opening and ("`" in opening["rest"] or (opening["before"].strip() and opening["rest"].strip())):
+                opening = None  # inline code, or a sentence about fences
             if opening:
                 blocks.append(Block("\n".join([*lines, opening["before"]]), False, True))
-            lines = [] if opening else [*lines, line]
-        elif (last := _before_closing(line, opening, lines)) is not None:
+                lines = []
+                unclosed = set()
+            else:
+                lines.append(line)
+        elif (last := _before_closing(line, opening, unclosed)) is not None:
             blocks += _fenced([*lines, last], opening, is_closed=True)
             lines = []
             opening = None
         else:
             lines.append(line)
+            unclosed ^= _unpaired_quotes(line)
     blocks += _fenced(lines, opening, is_closed=False) if opening else [Block("\n".join(lines), False, False)]
     return [block for block in blocks if block.code.strip()]
 
 
-def _before_closing(line: str, opening: re.Match[str], earlier: list[str]) -> str | None:
+def _before_closing(line: str, opening: re.Match[str], unclosed: set[str]) -> str | None:
     """The code on a line that closes the block; None for any other line."""
     code, fence, rest = line.partition(opening["fence"])
-    code_so_far = "\n".join([*earlier, code])
-    is_in_docstring = code_so_far.count('"""') % 2 or code_so_far.count("'''") % 2
+    is_in_docstring = bool(unclosed ^ _unpaired_quotes(code))
     if not fence or (is_in_docstring and len(code) > len(opening["before"])):
         return None
     return code if not code.strip() or not rest.strip("`~ ") else None
+
+
+def _unpaired_quotes(line: str) -> set[str]:
+    return {quotes for quotes in ('"""', "'''") if line.count(quotes) % 2}
 
 
 def _fenced(lines: list[str], opening: re.Match[str], is_closed: bool) -> list[Block]:
@@ -108,7 +118,7 @@ def without_prose(code: str) -> str:
                 return code
             lines = lines[:prose]
     while statements and _is_prose(statements[-1]):
-        lines = lines[: statements.pop().lineno - 1]
+        del lines[statements.pop().lineno - 1 :]
     return "\n".join(lines)
 
 
