@@ -37,14 +37,14 @@ def main(words: list[str]) -> int:
     arguments = parser.parse_intermixed_args(words)
     places = [Path(place).expanduser() for place in arguments.places]
     found = find_runs(places)
-    roots = [place.resolve() for place in places]
+    roots = {place.resolve() for place in places}
     nearby = _nearby_runs(found)
     replaced = _set_aside_in({*roots, *(current_place(run).parent for run in nearby)})
     cleaner = Cleaner([StoredRun.open(run).as_reader() for run in sorted({*nearby, *replaced})], arguments.delete)
     sizes: Counter[str] = Counter()
     exit_code = EXIT_DONE
     for run in dict.fromkeys([*found, *replaced]):
-        if run != run.resolve() or not any(map(run.is_relative_to, roots)) or (run / ".lock").is_symlink():
+        if run != run.resolve() or roots.isdisjoint([run, *run.parents]) or (run / ".lock").is_symlink():
             if run in found:
                 print_wrapped(message(f"{shown(run)}: kept: {LINKED_LOCK if (run / '.lock').is_symlink() else LINKED}"))
             continue

@@ -12,7 +12,7 @@ from rlhf_cli.common.files import read_object
 from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, MODELS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import has_result, read_manifest
-from rlhf_cli.store.needed import Reader, is_superseded, why_needed
+from rlhf_cli.store.needed import Reader, Readers, is_superseded, why_needed
 from rlhf_cli.store.versions import is_set_aside
 
 WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
@@ -40,7 +40,7 @@ class Cleaner:
 
     def __init__(self, known_runs: Iterable[Reader], deletes: bool):
         self._deletes = deletes
-        self._readers = [run for run in known_runs if not is_set_aside(run.run_dir) or _has_adapter(run.run_dir)]
+        self._readers = Readers(run for run in known_runs if not is_set_aside(run.run_dir) or _has_adapter(run.run_dir))
 
     def clean(self, run: Path) -> Iterator[Verdict]:
         """Yield a verdict for each folder of weights. Raises RlhfError if the run is in use or corrupt."""

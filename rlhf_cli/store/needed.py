@@ -5,7 +5,8 @@ An extension does not delete the models that it replaces: `versions.keep_result`
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, MODELS, has_model
 from rlhf_cli.store.manifest import has_result, read_manifest
 from rlhf_cli.store.reading import is_being_read
-from rlhf_cli.store.versions import current_place, is_set_aside
+from rlhf_cli.store.versions import MAX_MODEL_DEPTH, current_place, is_set_aside
 
 
 class Reader(NamedTuple):
@@ -27,7 +28,50 @@ class Reader(NamedTuple):
     sizes: Collection[int | None]
 
 
-def why_needed(weights: Path, readers: Sequence[Reader] = ()) -> str | None:
+class Readers:
+    """An index of runs by their inputs."""
+
+    def __init__(self, readers: Iterable[Reader]):
+        self._by_digest: defaultdict[str, set[Path]] = defaultdict(set)
+        self._by_size: defaultdict[int | None, set[Path]] = defaultdict(set)
+        self._by_ending: defaultdict[tuple[str, ...], set[Path]] = defaultdict(set)
+        for reader in readers:
+            for digest in reader.digests:
+                self._by_digest[digest].add(reader.run_dir)
+            for size in reader.sizes:
+                self._by_size[size].add(reader.run_dir)
+            for path in reader.paths:
+                for length in range(1, MAX_MODEL_DEPTH + 1):
+                    self._by_ending[path.parts[-length:]].add(reader.run_dir)
+
+    def of(self, run: Path, folder: Path) -> set[Path]:
+        """Return the other runs that have read these weights, by their digests, which survive a move, or their path."""
+        is_result = folder.name == "model"
+        stamps = read_manifest(run).get("output_files") or {} if is_result else {}
+        digests = read_object(folder / "digests.json") | {name: stamp.get("digest") for name, stamp in stamps.items()}
+        names = [run.name]
+        if not stamps:  # otherwise that name now leads to the model of the new run
+            names.append(current_place(run).name)
+        endings = [(name, *folder.relative_to(run).parts) for name in names]
+        if is_result:
+            endings += [(name,) for name in names]
+        found = [self._by_digest[str(digest)] for name, digest in digests.items() if name.endswith(".safetensors")]
+        found += [self._by_ending[ending] for ending in endings]
+        return self._of_checksummed(run, folder).union(*found) - {run}
+
+    def _of_checksummed(self, run: Path, checkpoint: Path) -> set[Path]:
+        """A reader records the SHA-256 of all weights, which the checkpoint does not store. The smallest suffices."""
+        files = (checkpoint / name for name in read_object(checkpoint / CHECKSUMS) if name.endswith(".safetensors"))
+        found: set[Path] = set()
+        checked = {run}
+        for size, file in sorted((file.stat().st_size, file) for file in files if file.is_file()):
+            if candidates := self._by_size[size] - checked:
+                found |= candidates & self._by_digest[cached_digest(file)]
+                checked |= candidates
+        return found
+
+
+def why_needed(weights: Path, readers: Readers | None = None) -> str | None:
     """Return why a folder of weights must stay, although its own run has no more use for it.
 
     Args:
@@ -40,8 +84,9 @@ def why_needed(weights: Path, readers: Sequence[Reader] = ()) -> str | None:
     else:
         run = weights.parent
         reason = _why_model(run)
-    others = (reader for reader in readers if reader.run_dir != run and _has_read(reader, run, weights))
-    return reason or next((f"{shown(reader.run_dir)} has read it" for reader in others), None)
+    if not reason and readers and (others := readers.of(run, weights)):
+        return f"{shown(min(others))} has read it"
+    return reason
 
 
 def _why_checkpoint(run: Path, folder: Path) -> str | None:
@@ -66,32 +111,6 @@ def _why_model(run: Path) -> str | None:
 def _why_base(owner: Path) -> str | None:
     adapters = adapters_of(owner)
     return f"it is the base of an adapter that was trained in {shown(adapters[0])}" if adapters else None
-
-
-def _has_read(reader: Reader, run: Path, folder: Path) -> bool:
-    """Recognize the weights by their digests, which survive a move, or by the end of their path."""
-    is_result = folder.name == "model"
-    stamps = read_manifest(run).get("output_files") or {} if is_result else {}
-    digests = read_object(folder / "digests.json") | {name: stamp.get("digest") for name, stamp in stamps.items()}
-    if any(str(digest) in reader.digests for name, digest in digests.items() if name.endswith(".safetensors")):
-        return True
-    if _has_read_checksummed(reader, folder):
-        return True
-    names = [run.name]
-    if not stamps:  # otherwise that name now leads to the model of the new run
-        names.append(current_place(run).name)
-    endings = [(name, *folder.relative_to(run).parts) for name in names]
-    if is_result:
-        endings += [(name,) for name in names]
-    return any(path.parts[-len(ending) :] == ending for path in reader.paths for ending in endings)
-
-
-def _has_read_checksummed(reader: Reader, checkpoint: Path) -> bool:
-    """A reader records the SHA-256 of all weights, which the checkpoint does not store. One file of them suffices."""
-    files = (checkpoint / name for name in read_object(checkpoint / CHECKSUMS) if name.endswith(".safetensors"))
-    sizes = sorted((file.stat().st_size, file) for file in files if file.is_file())
-    smallest = next((file for size, file in sizes if size in reader.sizes), None)
-    return smallest is not None and cached_digest(smallest) in reader.digests
 
 
 def is_superseded(run: Path) -> bool:

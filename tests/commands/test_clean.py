@@ -3,11 +3,13 @@
 import json
 import shutil
 from hashlib import sha256
+from unittest import mock
 
 import pytest
 
 from rlhf_cli.cli import main
 from rlhf_cli.common.files import write_json, write_text
+from rlhf_cli.store import needed
 from rlhf_cli.store.lock import lock
 from tests.support.run_files import write_choices, write_manifest
 
@@ -98,6 +100,17 @@ def test_weights_that_another_run_has_read_are_kept_after_a_move(tmp_path):
     write_text(tmp_path / "child/config.yaml", f"stage: ppo\nmodel:\n  path: runs/named/{STEP}\n")
     assert not deleted(tmp_path, tmp_path / "a")
     assert all(name.startswith(".replaced/a.1/checkpoints/") for name in deleted(tmp_path))
+
+
+def test_a_checkpoint_is_read_equally_often_among_few_and_many_runs(tmp_path):
+    def reads_per_run(num_runs):
+        for number in range(num_runs):
+            write_run(tmp_path / f"run{number}")
+        with mock.patch.object(needed, "read_object", wraps=needed.read_object) as read:
+            assert main(["clean", str(tmp_path)]) == 0
+        return read.call_count / num_runs
+
+    assert reads_per_run(2) == reads_per_run(6) > 0
 
 
 def test_a_checkpoint_with_checksums_is_recognized_by_its_content(tmp_path):
