@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from rlhf_cli.commands.report.brief import read_briefly
 from rlhf_cli.commands.report.chain import ChainBox, make_chain
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import RunRecord, find_runs, read_runs
@@ -135,7 +136,7 @@ def main(arguments: list[str]) -> int:
     places = [argument for argument in arguments if argument != "--json"]
     if flags := [place for place in places if place.startswith("-")]:
         raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf status --help"))
-    runs = read_runs(find_runs([Path(place).expanduser() for place in places or ["runs"]]))
+    runs = read_runs(find_runs([Path(place).expanduser() for place in places or ["runs"]]), read_briefly)
     if "--json" in arguments:
         print(json.dumps([status.as_json() for status in _statuses_of(runs)], indent=2))
     else:

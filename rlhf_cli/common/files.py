@@ -9,7 +9,6 @@ import hashlib
 import json
 import os
 import shutil
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from typing import Any
 
 import yaml
 
+from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.errors import CheckpointError, DataError, RunFailed
 
 MOST_VALUES = 100_000  # in a YAML file, with an alias counted as all that it stands for
@@ -96,14 +96,8 @@ def read_rows(path: Path, is_whole: Callable[[dict[str, Any]], bool]) -> tuple[l
     """The objects in a JSON Lines file that are `is_whole`, and the numbers of the other lines. A last line without its
     end is still being written, or was cut off by a kill, and is in neither."""
     rows, damaged = [], []
-    # The same few names stand in every line: keep each once.
-    interned = lambda pairs: {sys.intern(key): value for key, value in pairs}
-    for number, line in enumerate(path.read_bytes().split(b"\n")[:-1], start=1):
-        try:
-            row = json.loads(line, object_pairs_hook=interned)
-        except (ValueError, RecursionError):
-            row = None
-        if isinstance(row, dict) and is_whole(row):
+    for number, _, row in scan_lines(path):
+        if row is not None and is_whole(row):
             rows.append(row)
         else:
             damaged.append(number)

@@ -9,7 +9,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt
+from rlhf_cli.commands.report.runs import RunRecord, attempt
+from rlhf_cli.commands.report.stored_responses import Prompt
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.reward import source_labels

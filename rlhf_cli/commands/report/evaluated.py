@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from rlhf_cli.commands.report.conditions import Source, content_key, content_of, reward_sources, sampling_options
-from rlhf_cli.commands.report.gains import is_undecided, prompt_means
+from rlhf_cli.commands.report.gains import is_undecided
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import is_positive
-from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt, read_run
-from rlhf_cli.common.files import read_rows
+from rlhf_cli.commands.report.runs import RunRecord, attempt, read_run
+from rlhf_cli.commands.report.stored_responses import Prompt
 from rlhf_cli.common.stats.means import Mean, mean_over_seeds
 from rlhf_cli.reporting.plots import Row, as_number
 from rlhf_cli.reporting.tables import JUDGE, REWARD
@@ -178,14 +178,15 @@ def _scores_in_evaluation(
 
 def _rewards(evaluation: RunRecord, stored: Row) -> Iterator[_Reward]:
     """Yield everything that an evaluation has scored. stored: its evaluation.json."""
-    rows = read_rows(evaluation.path / "responses.jsonl", bool)[0]
+    responses = evaluation.responses
     first = next(iter(stored["policies"]))
-    prompts = list(evaluation.answers[first])
+    prompts = list(responses.offsets[first])
 
     def scores(column: str | None, weight: float, policy: str) -> dict[Prompt, float]:
         if is_undecided(stored, policy, column):
             return {}
-        return _known(prompts, prompt_means(rows, policy, column, len(prompts), stored["samples_per_prompt"]), weight)
+        means = responses.prompt_means(policy, column, len(prompts), stored["samples_per_prompt"])
+        return _known(prompts, means, weight)
 
     def totals(policy: str) -> dict[Prompt, float]:
         return scores(None, 1, policy) if REWARD in stored["policies"][policy] else {}
@@ -193,12 +194,11 @@ def _rewards(evaluation: RunRecord, stored: Row) -> Iterator[_Reward]:
     def verdicts(policy: str) -> dict[Prompt, float]:
         if policy == first:
             return dict.fromkeys(prompts, 0.5)
-        judged = [row.get(JUDGE) for row in rows if row["policy"] == policy and row["sample"] == 0]
-        return _known(prompts, judged) if JUDGE in stored["win_rates"].get(policy, {}) else {}
+        return _known(prompts, responses.verdicts[policy]) if JUDGE in stored["win_rates"].get(policy, {}) else {}
 
-    is_total = "by_source" not in rows[0]
-    has_only_episodes = not evaluation.sources and any(row.get("score") is not None for row in rows)
-    if has_only_episodes or ENVIRONMENT in rows[0].get("by_source", ()):
+    is_total = not responses.sources
+    has_only_episodes = not evaluation.sources and responses.has_scores
+    if has_only_episodes or ENVIRONMENT in responses.sources:
         evaluation = _with_environment(evaluation)
     sources = reward_sources(evaluation, is_total=True)
     for (name, source), options in zip(sources.items(), evaluation.sources, strict=True):

@@ -32,8 +32,8 @@ from rlhf_cli.commands.report.conditions import (
 from rlhf_cli.commands.report.legend import Legend
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import labeled_settings
-from rlhf_cli.commands.report.runs import Prompt, RunRecord, attempt, read_run, read_samples
-from rlhf_cli.common.files import read_rows
+from rlhf_cli.commands.report.runs import RunRecord, attempt, read_run, read_samples
+from rlhf_cli.commands.report.stored_responses import Prompt
 from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files
 from rlhf_cli.reporting.plots import Chart, Curve, Point, Row, as_number
@@ -191,18 +191,6 @@ def paired(prompts: Sequence[Prompt], ours: Sequence[object], theirs: Sequence[o
     return {prompt: a - b for prompt, a, b in pairs if a is not None and b is not None}
 
 
-def prompt_means(
-    rows: Sequence[Row], policy: str, source: str | None, num_prompts: int, per_prompt: int
-) -> list[float | None]:
-    """Average a policy's scores on each prompt of an evaluation's responses.jsonl. Without a source, the total."""
-    scores = [row["by_source"][source] if source else row["score"] for row in rows if row["policy"] == policy]
-    if len(scores) != num_prompts * per_prompt:
-        raise ValueError(f"responses.jsonl lacks responses of {policy}")
-    groups = (scores[start : start + per_prompt] for start in range(0, len(scores), per_prompt))
-    known = ([score for score in group if score is not None] for group in groups)
-    return [fmean(group) if group else None for group in known]
-
-
 def is_undecided(evaluation: Row, policy: str, source: str | None) -> bool:
     """Whether evaluation.json withholds a policy's gain, which its unscored responses could reverse."""
     measure = f"reward/{source}" if source else "reward"
@@ -216,13 +204,12 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
     if "origins" not in evaluation or not run.sources:  # releases up to 0.4.0 stored no steps
         return
     baseline, *policies = evaluation["policies"]
-    prompts = list(run.answers[baseline])
+    prompts = list(run.responses.offsets[baseline])
     per_prompt = evaluation["samples_per_prompt"]
-    rows = read_rows(run.path / "responses.jsonl", bool)[0]
-    is_total = "by_source" not in rows[0]
+    is_total = not run.responses.sources
 
     def means(policy: str, source: str) -> list[float | None]:
-        return prompt_means(rows, policy, None if is_total else source, len(prompts), per_prompt)
+        return run.responses.prompt_means(policy, None if is_total else source, len(prompts), per_prompt)
 
     for name, source in reward_sources(run, is_total).items():
         conditions = Conditions(initial_policy(run), frozenset(prompts), sampling_options(run), source.identity)
@@ -268,8 +255,9 @@ def _of_best_of_n(find_run: FindRun, run: RunRecord) -> Iterator[Track]:
         return
     generated = find_run(inputs[0].input.run_dir)
     curve = run.score_summary["best_of_n"]
-    prompts = frozenset(prompt for responses in generated.answers.values() for prompt in responses)
-    if len(generated.answers) != 1 or curve["num_groups"] != len(prompts):
+    by_policy = generated.responses.offsets
+    prompts = frozenset(prompt for offsets in by_policy.values() for prompt in offsets)
+    if len(by_policy) != 1 or curve["num_groups"] != len(prompts):
         return
     for name, source in reward_sources(run).items():
         if name in curve["points"][0]["gain"]:

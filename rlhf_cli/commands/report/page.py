@@ -69,6 +69,7 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
     times = {run.name: seconds for run in runs if (seconds := phases(run))}
     outdated = Outdated()
     legend = Legend(runs)  # this and the sections below may add problems
+    generated = answers(runs)
     findings = finding_tables(runs)
     gains, gain_remarks = gain_charts(runs, outdated, legend)
     curves = chart_groups(runs, legend)
@@ -99,7 +100,7 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
         gains=gains,
         gain_remarks=gain_remarks,
         curves=curves,
-        comparisons=[*compare_responses([run for run in runs if run.samples]), *answers(runs)],
+        comparisons=[*compare_responses([run for run in runs if run.samples]), *generated],
         thumbnails=Thumbnails(),
         phases=times,
         longest=max((sum(seconds.values()) for seconds in times.values()), default=0.0),

@@ -18,8 +18,9 @@ from string import ascii_uppercase
 from typing import NamedTuple
 
 from rlhf_cli.commands.report.conditions import GainConditions, gain_conditions, group_by_seed, selected_measure
-from rlhf_cli.commands.report.runs import Prompt, Responses, RunRecord, attempt
+from rlhf_cli.commands.report.runs import RunRecord, attempt
 from rlhf_cli.commands.report.settings import differing_options
+from rlhf_cli.commands.report.stored_responses import Prompt, Responses
 from rlhf_cli.common.notices import affecting_result, stored_notices
 from rlhf_cli.common.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
 from rlhf_cli.options.schema.stages.info import EVAL_REWARD

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.commands.report.runs import Prompt, Responses, RunRecord
+from rlhf_cli.commands.report.runs import RunRecord
+from rlhf_cli.commands.report.stored_responses import Prompt, Responses
 from rlhf_cli.reporting import plots
 from rlhf_cli.reporting.tables import short_names
 
@@ -27,9 +28,9 @@ class ResponseTable(NamedTuple):
     columns: dict[str, Responses]
     owners: Mapping[str, str] = {}
 
-    def images(self, prompt: Prompt) -> list[str]:
-        """The paths of a prompt's images."""
-        return next((responses[prompt]["images"] for responses in self.columns.values() if prompt in responses), [])
+    def first_row(self, prompt: Prompt) -> plots.Row:
+        """A row that has the text of a prompt, and the paths of its images."""
+        return next(responses[prompt] for responses in self.columns.values() if prompt in responses)
 
 
 def compare_responses(runs: Sequence[RunRecord]) -> list[ResponseTable]:
@@ -69,10 +70,11 @@ def answers(runs: Sequence[RunRecord]) -> list[ResponseTable]:
     """Of each run of generate and evaluate what its policies have answered."""
     found = []
     for run in runs:
-        if run.answers:
-            names = short_names([Path(policy) for policy in run.answers])
-            columns = dict(zip(names, run.answers.values(), strict=True))
-            found.append(ResponseTable([run.name], _spread(list(next(iter(run.answers.values())))), columns))
+        if offsets := run.responses.offsets:
+            names = short_names([Path(policy) for policy in offsets])
+            prompts = _spread(list(next(iter(offsets.values()))))
+            columns = {name: run.responses.read(policy, prompts) for name, policy in zip(names, offsets, strict=True)}
+            found.append(ResponseTable([run.name], prompts, columns))
     return found
 
 

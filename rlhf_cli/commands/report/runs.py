@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import fnmatch
 import json
-from collections import Counter
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
-from rlhf_cli.commands.report.images import image_key, row_images
-from rlhf_cli.common.files import read_rows
+from rlhf_cli.commands.report.images import row_images
+from rlhf_cli.commands.report.stored_responses import RESPONSES, ResponseIndex, Responses, by_prompt
+from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.common.stats.means import mean_of
-from rlhf_cli.data.kept_images import IMAGES, with_text
-from rlhf_cli.data.parse.messages import parse_messages
-from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.distributed.process import FailureReport, read_failures
 from rlhf_cli.errors import DataError, RlhfError, message
 from rlhf_cli.options.schema import flatten, public
@@ -49,34 +47,37 @@ T = TypeVar("T")
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
 MESSAGE_CHARS = 500
 
-Prompt = tuple[Any, ...]  # its text, how often it has stood in the file before, then the `image_key` of each image
 Group = Literal["supervised", "policies", "students", "others"]
-Responses = dict[Prompt, Row]  # rows with response, the paths of the images, and perhaps score
 
 
 @dataclass(frozen=True)
 class RunRecord(RunMetrics):
     """config, manifest: {} where there is none; samples: the first ones and the result's, with the step of the policy
-    that wrote them; evaluation: the newest one of a reward model; answers: in runs of generate and evaluate the first
-    response of each policy to each prompt; comparison: of an evaluate run; opinion: of people, in a run of annotate;
-    case_images: the paths for each of the opinion's cases; problems: what could not be read;
+    that wrote them; evaluation: the newest one of a reward model; comparison: of an evaluate run; opinion: of people,
+    in a run of annotate; case_images: the paths for each of the opinion's cases; problems: what could not be read;
     failure: the message of the rank that failed first; requested: the config without the values that the run derived.
     """
 
     path: Path
     manifest: Row
     config: Row
-    samples: list[tuple[int, Responses]]
-    evaluation: Row
-    answers: dict[str, Responses]
-    comparison: Table | None
-    opinion: Opinion | None
     problems: list[str]
-    failure: str
+    samples: Sequence[tuple[int, Responses]] = ()
+    evaluation: Row = field(default_factory=dict)
+    comparison: Table | None = None
+    opinion: Opinion | None = None
+    failure: str = ""
     case_images: Sequence[list[str]] = ()
     score_summary: Row = field(default_factory=dict)
     requested: Row = field(default_factory=dict)
     accuracy_tables: Sequence[Table] = ()  # of an evaluate run
+
+    @cached_property
+    def responses(self) -> ResponseIndex:
+        """Those of a run of generate or evaluate. The first use reads them, and may add a problem."""
+        index = ResponseIndex(self.path)
+        _scan(self.path / RESPONSES, self.problems, _has_response, index.add)
+        return index
 
     @cached_property
     def settings(self) -> Row:
@@ -282,41 +283,58 @@ def _runs_below(place: Path, depth: int) -> Iterator[Path]:
         return  # a folder of somebody else
 
 
-def read_runs(paths: Sequence[Path]) -> list[RunRecord]:
-    """The runs in the order in which they were started; those without a known start come last."""
-    runs = [read_run(path, name) for path, name in zip(paths, short_names(paths), strict=True)]
+def read_runs(paths: Sequence[Path], read: Callable[[Path, str], RunRecord] | None = None) -> list[RunRecord]:
+    """The runs in the order in which they were started; those without a known start come last.
+
+    Args:
+        read: In place of `read_run`.
+    """
+    runs = map(read or read_run, paths, short_names(paths))
     return sorted(runs, key=lambda run: str(run.manifest.get("started") or "~"))
+
+
+def read_settings(path: Path, name: str) -> RunRecord:
+    """Read only a run's manifest and config. Never raises for what lies in the directory."""
+    problems: list[str] = []
+    manifest = manifest_of(path, problems)
+    config: Row = attempt(
+        lambda: public(read_run_config(path)), {}, path / "config.yaml", problems, "; no settings are shown"
+    )
+    reward = config.get("reward")
+    return RunRecord(
+        name=name,
+        stage=str(manifest.get("stage") or config.get("stage") or "unknown"),
+        lines=[],
+        sources=entries(reward, "sources") if isinstance(reward, dict) else [],
+        path=path,
+        manifest=manifest,
+        config=with_derived_values(config, manifest),
+        requested=config,
+        problems=problems,
+    )
 
 
 def read_run(path: Path, name: str) -> RunRecord:
     """Never raises for what lies in the directory."""
-    problems: list[str] = []
+    run = read_settings(path, name)
+    manifest = run.manifest
+    problems = run.problems
 
     def content(file: Path, parse: Callable[[Row], T], default: T) -> T:
         """What `parse` makes of a JSON file; `default` where it is missing or damaged."""
         read = lambda: parse(_mapping(json.loads(file.read_text("utf-8"))))
         return attempt(read, default, file, problems) if file.is_file() else default
 
-    manifest = manifest_of(path, problems)
-    config_path = path / "config.yaml"
-    read_config = lambda: public(read_run_config(path))
-    config: Row = attempt(read_config, {}, config_path, problems, "; no settings are shown")
-    has_step = lambda row: type(row.get("step")) is int and as_number(row["step"]) is not None
     # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.
     files = list((evaluation_files(path) or numbered_files(path / "samples", r"step_([0-9]+)\.jsonl")).items())
     evaluations = numbered_files(path / "evaluation", r"step_([0-9]+)\.json")
     metrics = manifest.get("metrics")
     of_model = as_number(metrics.get("best_step", metrics.get("best_iteration"))) if isinstance(metrics, dict) else None
-    reward = config.get("reward")
     delivered = files[-1:] if of_model is None else [file for file in files if file[0] == of_model]
     ends = dict.fromkeys([*files[:1], *delivered])
     evaluation = evaluations.get(-1 if of_model is None else int(of_model)) or next(
         reversed(evaluations.values()), None
     )
-    answers: dict[str, list[Row]] = {}
-    for row in _rows(path / "responses.jsonl", problems, lambda row: isinstance(row.get("response"), str | list)):
-        if row.get("sample") == 0:
-            answers.setdefault(str(row.get("policy")), []).append(row)
 
     def annotated(annotation: Row) -> tuple[Opinion | None, list[list[str]]]:
         return opinion(annotation), [row_images(case, path) for case in annotation.get("disagreements", [])]
@@ -328,44 +346,58 @@ def read_run(path: Path, name: str) -> RunRecord:
         failures = attempt(lambda: read_failures(path), [], path / "logs", problems)
     of_rank = f"rank {failures[0].rank}: {message(str(failures[0].message), MESSAGE_CHARS)}" if failures else ""
     compared = content(path / "evaluation.json", lambda e: comparison(e, f"{name}: policies compared"), None)
-    return RunRecord(
-        name=name,
-        stage=str(manifest.get("stage") or config.get("stage") or "unknown"),
-        lines=sorted(map(upgrade_metrics, _rows(path / "metrics.jsonl", problems, has_step)), key=itemgetter("step")),
-        sources=entries(reward, "sources") if isinstance(reward, dict) else [],
-        path=path,
-        manifest=manifest,
-        config=with_derived_values(config, manifest),
-        requested=config,
+    return replace(
+        run,
+        lines=_read_metrics(path / "metrics.jsonl", problems),
         samples=[(step, read_samples(file, path, problems)) for step, file in ends],
         evaluation=content(evaluation, lambda found: found, {}) if evaluation else {},
-        answers={policy: _by_prompt(rows, path) for policy, rows in answers.items()},
         comparison=compared,
         accuracy_tables=content(path / "evaluation.json", benchmark_tables, []) if compared else [],
         opinion=of_raters,
         case_images=case_images,
         score_summary=content(path / SUMMARY, _checked_summary, {}),
-        problems=problems,
         failure=message(manifest.get("failure") or "") or of_rank,
     )
 
 
+def has_step(row: Row) -> bool:
+    return type(row.get("step")) is int and as_number(row["step"]) is not None
+
+
+def _has_response(row: Row) -> bool:
+    return isinstance(row.get("response"), str | list)
+
+
+def _read_metrics(file: Path, problems: list[str]) -> list[Row]:
+    lines: list[Row] = []
+
+    def add(_: int, row: Row) -> None:
+        lines.append({sys.intern(name): value for name, value in upgrade_metrics(row).items()})  # each name once
+
+    _scan(file, problems, has_step, add)
+    return sorted(lines, key=itemgetter("step"))
+
+
 def read_samples(file: Path, run_dir: Path, problems: list[str]) -> Responses:
     """Read the first response to each prompt of an evaluation, with the mean gain and source scores of all of them."""
-
-    def is_sample(row: Row) -> bool:
-        return isinstance(row.get("prompt"), str) and isinstance(row.get("response"), str | list)
-
     groups: list[list[Row]] = []
-    for row in _rows(file, problems, is_sample):
-        if not (groups and row.get("sample")):
-            groups.append([])
-        groups[-1].append(row)
-    return _by_prompt(map(_with_means, groups), run_dir)
+
+    def add(_: int, row: Row) -> None:
+        if groups and row.get("sample"):
+            groups[-1].append({name: row[name] for name in _averaged(row)})
+        else:
+            groups.append([row])
+
+    _scan(file, problems, lambda row: isinstance(row.get("prompt"), str) and _has_response(row), add)
+    return by_prompt(map(_with_means, groups), run_dir)
+
+
+def _averaged(row: Row) -> list[str]:
+    return [name for name in row if name == "gain" or name.startswith(SOURCE_PREFIX)]
 
 
 def _with_means(rows: Sequence[Row]) -> Row:
-    names = [name for name in rows[0] if name == "gain" or name.startswith(SOURCE_PREFIX)]
+    names = _averaged(rows[0])
     return rows[0] | {name: as_number(mean_of(as_number(row.get(name)) for row in rows).mean) for name in names}
 
 
@@ -409,42 +441,19 @@ def _mapping(value: Any) -> Row:
     return value
 
 
-def _response_text(response: Any) -> str:
-    """The text of a response, or of the messages of an episode."""
-    try:
-        return response if isinstance(response, str) else transcript(parse_messages(response, "response"))
-    except RlhfError:
-        return str(response)
+def _scan(path: Path, problems: list[str], is_whole: Callable[[Row], bool], add: Callable[[int, Row], None]) -> None:
+    """Pass the offset and the row of each whole line to `add`. The file may be missing, as in a new run."""
+    damaged = []
 
+    def read() -> None:
+        for number, offset, row in scan_lines(path):
+            if row is not None and is_whole(row):
+                add(offset, row)
+            else:
+                damaged.append(number)
 
-def _prompt_text(prompt: Any) -> str:
-    """A prompt of responses.jsonl, text or messages, without a template."""
-    if not isinstance(prompt, list):
-        return str(prompt)
-    messages = (message if isinstance(message, dict) else {} for message in with_text(prompt))
-    return plain_prompt([Message(str(message.get("role")), str(message.get("content"))) for message in messages])
-
-
-def _by_prompt(rows: Iterable[Row], run_dir: Path) -> Responses:
-    """Evaluations ask in the same order, so the same prompt twice is told apart by its turn."""
-    seen = Counter[tuple[str, tuple[str, ...]]]()
-    responses = {}
-    for row in rows:
-        text = _prompt_text(row.get("prompt"))
-        paths = row_images(row, run_dir)
-        images = tuple(map(image_key, paths))
-        shown = {"response": _response_text(row["response"]), IMAGES: paths}
-        key = (text, seen[text, images], *images)
-        responses[key] = row | shown
-        seen[text, images] += 1
-    return responses
-
-
-def _rows(path: Path, problems: list[str], is_whole: Callable[[Row], bool]) -> list[Row]:
-    """Of a JSONL file; none where there is no such file, as in a run that has just begun."""
-    nothing: tuple[list[Row], list[int]] = [], []
-    rows, damaged = attempt(lambda: read_rows(path, is_whole), nothing, path, problems) if path.is_file() else nothing
+    if path.is_file():
+        attempt(read, None, path, problems)
     if damaged:
         what = "line is" if len(damaged) == 1 else "lines are"
         problems.append(f"{path}:{damaged[0]} is corrupt; {len(damaged)} {what} skipped")
-    return rows

@@ -263,7 +263,7 @@ def test_the_same_prompts_side_by_side(tmp_path: Path) -> None:
     c = run("c", "ppo", eval_00000000=("old", 0.5), eval_00000002=("c's", 1.0))
     (group,) = compare_responses([a, b])
     assert list(group.columns) == ["before", "a, iteration 2", "b, iteration 10"]
-    assert group.prompts == [("a", 0), ("b", 0), ("b", 1)]
+    assert [group.first_row(prompt)["prompt"] for prompt in group.prompts] == ["a", "b", "b"]
     (group,) = compare_responses([a, b, c])
     assert list(group.columns)[:2] == ["before a", "before c"]
     page = render([a, b])
