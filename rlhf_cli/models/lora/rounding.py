@@ -15,7 +15,7 @@ from rlhf_cli.common.notices import notify
 
 MIN_KEPT_FRACTION = 0.9
 KEPT_FRACTION = "kept_fraction"  # the metric's name
-CHUNK_SIZE = 2**20  # elements
+CHUNK_SIZE = 2**16  # elements: temporaries stay in the CPU's cache, and below the size that malloc maps anew
 
 
 @dataclass
@@ -36,8 +36,8 @@ class KeptChange:
         for old, new, stored in zip(*chunks, strict=True):
             change = new - old
             stored_change = stored.to(change.dtype) - old.to(stored.dtype)
-            self.product += float((stored_change * change).sum())
-            self.squared_norm += float(change.square().sum())
+            self.product += float(change.dot(stored_change))
+            self.squared_norm += float(change.dot(change))
 
     @property
     def fraction(self) -> float | None:
