@@ -9,13 +9,12 @@ import gc
 import importlib
 import logging
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import read_yaml
+from rlhf_cli.common.hidden_package import hidden_package
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.distributed.process import end_rank, report_failure, start_rank
 from rlhf_cli.launch.exiting import exit_in_time
@@ -62,24 +61,11 @@ def _imported(module: str) -> Any:
     """Import a stage without its objects in the garbage collector: 400,000 that stay, a fifth of a second each time."""
     gc.disable()
     try:
-        with _hidden("mlflow"):  # DeepSpeed imports it where it is installed, for its autotuner only: over a second
+        with hidden_package("mlflow"):  # DeepSpeed imports it if it is installed, for its autotuner only: over a second
             return importlib.import_module(module)
     finally:
         gc.freeze()
         gc.enable()
-
-
-@contextmanager
-def _hidden(package: str) -> Iterator[None]:
-    """Inside, importing the package raises ImportError, unless it is imported already."""
-    if package in sys.modules:
-        yield
-        return
-    sys.modules[package] = None  # type: ignore[assignment]
-    try:
-        yield
-    finally:
-        del sys.modules[package]
 
 
 if __name__ == "__main__":

@@ -3,7 +3,11 @@
 import importlib
 import sys
 
+from transformers import LlamaConfig, LlamaForCausalLM
+
 from rlhf_cli.launch import worker
+from rlhf_cli.models.save import save_model
+from tests.support.tiny_models import tiny_tokenizer
 
 STAGE = """
 try:
@@ -26,3 +30,16 @@ def test_a_stage_is_imported_without_mlflow_and_a_tracker_still_finds_it(tmp_pat
     del sys.modules["optional_importer"]
     assert worker._imported("optional_importer").mlflow is mlflow
     assert sys.modules["mlflow"] is mlflow
+
+
+def test_saving_a_model_does_not_import_deepspeed(tmp_path, monkeypatch):
+    tokenizer = tiny_tokenizer()
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    model = LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes))
+    (tmp_path / "deepspeed.py").write_text("class DeepSpeedEngine: ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "deepspeed", None)  # so that the previous state is restored
+    del sys.modules["deepspeed"]
+    save_model(model.config, model.state_dict(), tmp_path / "model", tokenizer)
+    assert (tmp_path / "model/model.safetensors").is_file()
+    assert "deepspeed" not in sys.modules

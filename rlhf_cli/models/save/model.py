@@ -23,6 +23,7 @@ from torch import Tensor
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 from rlhf_cli.common.files import directory_aside
+from rlhf_cli.common.hidden_package import hidden_package
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.router import restore_router_outputs
@@ -143,12 +144,13 @@ def _write_weights_and_config(
         if base is not None and named is not None:
             shards = shards_as_in_base(named, stored_files(base), max_shard_size)
     tensors = dict(state_dict) if named is None else named
-    shell.save_pretrained(
-        directory,
-        state_dict={} if shards else tensors,
-        max_shard_size=max_shard_size or "5GB",
-        save_original_format=named is None,
-    )
+    with hidden_package("deepspeed"):  # accelerate would import it, for seconds, to see if `shell` is its engine
+        shell.save_pretrained(
+            directory,
+            state_dict={} if shards else tensors,
+            max_shard_size=max_shard_size or "5GB",
+            save_original_format=named is None,
+        )
     if shards:
         write_shards(shards, directory)
     with warn_on_failure("config.json is saved in the installed transformers' spelling, which older ones may misread"):
