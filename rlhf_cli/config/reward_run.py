@@ -8,7 +8,9 @@ from typing import Any
 from rlhf_cli.config.layers import USER, Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.options.automatic.lengths import MAX_RESPONSE_LENGTH, RESPONSE
 from rlhf_cli.options.schema import STAGES, to_dict
+from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.options.schema.options import AUTO, collect, known_length
 from rlhf_cli.runs.stored_run import StoredRun
@@ -39,16 +41,25 @@ def with_reward_of_run(merged: Merged) -> tuple[Merged, list[Problem]]:
         raise ConfigError([Problem(f"reward.{name}", "is set by reward.run; remove one of the two") for name in taken])
     options = {f"reward.{name}": value for name, value in reward.items()} | {"reward.run": None}
     given = merged.options_from(Source.REPEATED, *USER)
-    key = "generation.max_new_tokens"  # the penalties depend on it, and so does a verifier's accuracy
-    if key not in given:
+    if RESPONSE not in given:  # the penalties depend on it, and so does a verifier's accuracy
         limit = stored["generation"]["max_new_tokens"]
         lengths = run.manifest.get("lengths") or {}
-        options[key] = known_length(limit, lengths.get(key, limit))
+        is_free = _limit_follows_reasoning(run) and not plan.reads_length
+        options[RESPONSE] = AUTO if is_free else known_length(limit, lengths.get(RESPONSE, limit))
     sections = ["reward."]
     if config.environment.is_enabled and not any(key.startswith("environment.") for key in given):
         options["environment"] = stored["environment"]  # it may have a reward of its own
         sections.append("environment.")
     return merged.with_options(options, merged.source("reward.run")), _changed_inputs(run, stored, tuple(sections))
+
+
+def _limit_follows_reasoning(run: StoredRun) -> bool:
+    """Whether a run has raised its response limit for its own problems, or would have for longer reasoning."""
+    if (measured := (run.manifest.get("derived") or {}).get(RESPONSE)) is None:
+        return False
+    if measured == MAX_RESPONSE_LENGTH and option_in(run.config, RESPONSE) == AUTO:
+        return True
+    return bool(measured > (run.manifest.get("lengths") or {}).get(RESPONSE, MAX_RESPONSE_LENGTH))
 
 
 def _changed_inputs(run: StoredRun, located: dict[str, Any], options: tuple[str, ...]) -> list[Problem]:
