@@ -24,9 +24,11 @@ from rlhf_cli.node.llama_cpp import missing_tools
 from rlhf_cli.node.vllm import why_other_release
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.block import repeated_values
+from rlhf_cli.options.automatic.lengths import MAX_RESPONSE_LENGTH, RESPONSE
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.options.schema.options import AUTO, Unset, known_length, names_data
 from rlhf_cli.options.schema.reward import RlRewardConfig
+from rlhf_cli.options.schema.verifiers import check_verifier
 from rlhf_cli.runs.checkpoint_models import prepare_branch_point, prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store import artifacts
@@ -105,6 +107,10 @@ def check_request(
     _check_custom_functions(problems, config, options)
     with reading(Path(path).expanduser() for path in config.frozen_policies.values() if path):  # converted in turn
         _check_frozen_policies(problems, config, weights_needed)
+    if isinstance(config, schema.ScoreConfig):
+        problems += check_verifier(config.score, config.reward.sources, "score")
+    if isinstance(config, schema.EvaluateConfig):  # a started one keeps its responses if it gets a verifier
+        problems += check_verifier(config.evaluate, config.reward.sources, "evaluate")
     if isinstance(config, schema.MergeLoraConfig):
         _check_merge(problems, config.merge)
     if isinstance(config, schema.ExportConfig) and config.export.format == "gguf":
@@ -127,6 +133,11 @@ def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> P
     python = generation.vllm.python_path if generation and generation.engine == "vllm" else None
     if python and (why := why_other_release(python, allows_newer=True)):
         problems.add("generation.engine", f"is vllm, but {why}")
+    if isinstance(config, schema.EvaluateConfig):
+        limit = known_length(config.generation.max_new_tokens, MAX_RESPONSE_LENGTH)
+        if config.reward.overlong_tokens > limit:
+            problem = f"{config.reward.overlong_tokens} is more than {RESPONSE} = {limit}"
+            problems.add("reward.overlong_tokens", f"{problem}, so every response would be penalized; raise that limit")
     data = section_of(config, schema.DataConfig)
     if data is None or data.has_row_weights:  # the scores may be the weights
         return problems

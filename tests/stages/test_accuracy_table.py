@@ -250,3 +250,20 @@ def test_a_repeated_command_does_not_keep_the_pass_at_k_of_a_sum(place, tmp_path
     assert cli.main(score) == 2
     assert "score.pass_at_k" in capfd.readouterr().err
     assert cli.main([*score, "resume=keep"]) == 0
+
+
+@pytest.mark.parametrize("stage", ["score", "evaluate"])
+def test_pass_at_k_needs_a_verifier_unless_a_stored_run_is_kept(place, tmp_path, forked_rank, capfd, stage):
+    data = write_rows(tmp_path / "a.jsonl", [{"prompt": "a", "response": "b"}])
+    command = [stage, f"data.path={data}", f"{stage}.pass_at_k=[1]", f"run_dir={tmp_path / 'run'}"]
+    command += [f"evaluate.policies=[{place}/a]", "generation.max_new_tokens=2"] * (stage == "evaluate")
+    undecided = SOURCES.replace(", verifier: true", "")
+    assert cli.main([*command, undecided]) == 2
+    assert f"{stage}.pass_at_k: needs a source" in capfd.readouterr().err
+
+    assert cli.main([*command, SOURCES]) == 0
+    config = tmp_path / "run/config.yaml"
+    config.write_text(config.read_text().replace("verifier: true", "verifier: null"))
+    as_release_0_10(tmp_path / "run")
+    (tmp_path / "run/choices.json").unlink()
+    assert cli.main([*command, undecided, "resume=keep"]) == 0

@@ -24,13 +24,24 @@ def possible_stand_ins(sources: Sequence[RewardSourceConfig]) -> list[bool]:
     ]
 
 
+def may_have_verdicts(settings: AccuracyConfig, sources: Sequence[RewardSourceConfig]) -> bool:
+    """Whether any source can decide what is correct. A model's scores are never pass/fail without a threshold."""
+    return any(
+        source.is_verifier or (is_possible and (settings.threshold is not None or not source.is_model))
+        for source, is_possible in zip(sources, possible_stand_ins(sources), strict=True)
+    )
+
+
+def check_threshold(settings: AccuracyConfig, sources: Sequence[RewardSourceConfig], section: str) -> Iterator[Problem]:
+    """Reject a threshold that nothing reads."""
+    if not (settings.pass_at_k or any(source.verifier for source in sources)):
+        reader = f"{section}.pass_at_k or a source's verifier=true"
+        yield from unread(settings, ("passes_above",), reader, f"{section}.")
+
+
 def check_verifier(settings: AccuracyConfig, sources: Sequence[RewardSourceConfig], section: str) -> Iterator[Problem]:
-    """Reject pass@k without a source that can decide it, and a threshold that nothing reads."""
-    if not settings.pass_at_k:
-        if not any(source.verifier for source in sources):
-            reader = f"{section}.pass_at_k or a source's verifier=true"
-            yield from unread(settings, ("passes_above",), reader, f"{section}.")
-    elif sources and not any(source.is_verifier for source in sources) and not any(possible_stand_ins(sources)):
+    """Reject pass@k without a source that can decide it."""
+    if settings.pass_at_k and sources and not may_have_verdicts(settings, sources):
         yield Problem(
             f"{section}.pass_at_k",
             f"needs a source that decides whether a response is correct; in reward.sources, set `verifier: true` for"

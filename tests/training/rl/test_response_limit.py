@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from rlhf_cli.config.checks import check_new_run
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prompts.sequence import Prompt
 from rlhf_cli.data.render.templates import resolve_template
@@ -21,6 +22,7 @@ from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.options.schema.reward import RuleConfig, ScorePlan
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import response_format
+from rlhf_cli.runs.directory import freeze
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.rl import dry_run
 from rlhf_cli.training.plan.search import Hardware
@@ -30,7 +32,8 @@ from tests.support.automatic import resolved
 from tests.support.chat_templates import SPLIT, TEMPLATES, with_template
 from tests.support.ppo_models import write_policy_run, write_reward_run
 from tests.support.rl_cases import lines, run, said
-from tests.support.stage_cases import write_prompts
+from tests.support.run_files import write_manifest
+from tests.support.stage_cases import write_prompts, write_rows
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 
 LIMIT = "generation.max_new_tokens"
@@ -282,3 +285,35 @@ def test_grpo_trains_a_reasoning_policy_beyond_the_usual_limit(tmp_path, run_on_
     case = {"stage": "grpo", "run_dir": str(tmp_path / "grpo"), "words": overrides}
     run_on_ranks(1, f"{__name__}:train_as_planned_for_gpus", **case)
     assert 500 < read_manifest(tmp_path / "grpo")["derived"][LIMIT] < 600
+
+    # The measured limit would leave the prompts of a benchmark under 100 tokens.
+    benchmark = write_rows(tmp_path / "long.jsonl", [{"prompt": "a" * 150, "reference": "a"}])
+    overrides = [f"evaluate.policies=[{policy}]", f"data.path={benchmark}", f"reward.run={tmp_path / 'grpo'}"]
+    run_on_ranks(1, "tests.support.response_runs:run", run_dir=str(tmp_path / "table"), overrides=overrides)
+    assert read_manifest(tmp_path / "table")["derived"][LIMIT] == 600
+
+
+@pytest.mark.parametrize(
+    ("stage", "options", "measured", "copied"),
+    [
+        ("grpo", [], 2048, "auto"),
+        ("ppo", [], 8192, "auto"),
+        ("grpo", ["ppo.overlong_tokens=100"], 8192, 8192),
+        ("ppo", [], 2048, 2048),  # as the evaluations of release 0.10.0 have stored it
+    ],
+)
+def test_a_runs_reward_limits_reasoning_only_for_a_penalty(tmp_path, stage, options, measured, copied):
+    words = ["model.path=a", "data.path=a.jsonl", "reward.sources=[{type: math}]", *options]
+    freeze(tmp_path, compose_stage(stage, words).values)
+    write_manifest(tmp_path, {"stage": "ppo", "lengths": {LIMIT: 2048}, "derived": {LIMIT: measured}})
+    values = compose_stage("evaluate", ["evaluate.policies=[a]", "data.path=a.jsonl", f"reward.run={tmp_path}"]).values
+    assert values["generation"]["max_new_tokens"] == copied
+
+
+def test_a_length_penalty_must_begin_within_the_limit_of_an_evaluation():
+    def rejected(*words):
+        config = compose_stage("evaluate", ["reward.sources=[{type: math}]", *words]).config
+        return [problem.key for problem in check_new_run(config)]
+
+    assert rejected("reward.overlong_tokens=4096") == ["reward.overlong_tokens"]
+    assert rejected("reward.overlong_tokens=4096", f"{LIMIT}=20480") == rejected("reward.overlong_tokens=512") == []

@@ -22,7 +22,7 @@ from rlhf_cli.options.schema.sections import LaunchConfig, ProgressConfig
 from rlhf_cli.options.schema.stages.base import ContextModel, StageConfig
 from rlhf_cli.options.schema.stages.info import INPUT_OPTIONS, ModelInput, StageInfo
 from rlhf_cli.options.schema.stages.rl import check_engine
-from rlhf_cli.options.schema.verifiers import check_verifier
+from rlhf_cli.options.schema.verifiers import check_threshold
 
 
 @dataclass
@@ -58,7 +58,7 @@ class ScoreConfig(StageConfig, Options):
     def check(self) -> Iterator[Problem]:
         if self.data.format == "prompts":
             yield Problem("data.format", "prompts has no response to score; use text2text, paired, ranked or text_only")
-        yield from check_verifier(self.score, self.reward.sources, "score")
+        yield from check_threshold(self.score, self.reward.sources, "score")
 
 
 @dataclass
@@ -127,7 +127,7 @@ class EvaluateConfig(StageConfig, Options):
 
     def check(self) -> Iterator[Problem]:
         yield from check_engine(self)
-        yield from check_verifier(self.evaluate, self.reward.sources, "evaluate")
+        yield from check_threshold(self.evaluate, self.reward.sources, "evaluate")
         if self.reward.sources or self.environment.may_have_reward:
             return
         yield from unread(self.reward, ("rules", "missing_eos", "overlong_tokens"), "reward.sources", "reward.")
