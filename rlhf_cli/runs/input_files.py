@@ -12,6 +12,7 @@ from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.files import Stamps, stamp_files
 from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.data.read.hub import is_saved_dataset
+from rlhf_cli.data.read.scored_runs import rows_to_imitate
 from rlhf_cli.data.read.sources import local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten, split_function
@@ -19,7 +20,7 @@ from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.options.schema.options import InputKind, Names, item_class, known_keys
 from rlhf_cli.store.artifacts import find, model_differs
 from rlhf_cli.store.base_record import TOKENIZER_FILES
-from rlhf_cli.store.layout import MANIFEST, is_checkpoint, model_files
+from rlhf_cli.store.layout import MANIFEST, is_checkpoint, is_run, model_files
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import RERUN, read_manifest
 
@@ -184,6 +185,8 @@ def files_of(named: Input) -> dict[str, Path]:
             paths = list(local_files(str(place), named.split))
         except RlhfError:  # it is gone, or it is a training run, whose samples come from its model
             return model_files(model_folder(named)) if named.run_dir else {}
+        if is_run(place):  # SFT may read another of its files
+            paths = list(dict.fromkeys([*paths, *map(rows_to_imitate, paths)]))
     return {f"{number}/{path.name}": path for number, path in enumerate(paths)}
 
 
