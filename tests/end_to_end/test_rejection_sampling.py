@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from rlhf_cli.commands.chain.check import check_chain
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.text import text_examples
 from rlhf_cli.data.read.sources import open_sources
@@ -13,6 +14,7 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.runs.input_files import differs, record_inputs
 from rlhf_cli.training.rl.responses import response_columns
 from tests.support import stage_cases
 from tests.support.stage_cases import write_rows
@@ -78,6 +80,33 @@ def test_without_a_verifier_sft_needs_comparisons_or_weights():
     assert job.checked(sft("data.columns.weight=score"))
     score(LENGTH, "score.comparisons=true", "run_dir=ranked")
     assert trained("data.path=ranked") == ["It is 1", "Well, it must be 7", "It may be 9"]
+
+
+def test_other_verdicts_change_the_input_even_if_the_comparisons_are_the_same():
+    score(MATH, "score.comparisons=true")
+    before = record_inputs(sft().values, {})["data.path"].files
+    comparisons = Path("scored/comparisons.jsonl").read_text()
+    responses = Path("responses.jsonl")
+    responses.write_text(responses.read_text().replace('"reference": "1"', '"reference": "5"'))
+    score(MATH, "score.comparisons=true", "resume=redo")
+    assert Path("scored/comparisons.jsonl").read_text() == comparisons
+    assert trained() == ["It is 2", "So, 2"]
+    assert differs("data", before, record_inputs(sft().values, {})["data.path"].files)
+
+
+@pytest.mark.usefixtures("any_hub_name")
+def test_a_chain_is_rejected_before_it_generates_samples_that_nothing_selects():
+    stages = {
+        "generate": {"run_dir": "samples", "model": {"path": "org/base"}, "data": {"path": "responses.jsonl"}},
+        "score": {"run_dir": "scored", "reward": {"sources": [{"path": "org/rm"}]}, "data": {"path": "samples"}},
+        "sft": {"run_dir": "sft", "model": {"path": "org/base"}, "data": {"path": "scored"}},
+    }
+    Path("chain.yaml").write_text(json.dumps({"stages": stages}))
+    with pytest.raises(ConfigError, match=r"stages\.sft\.data\.path: scored .* stages\.score\.score\.comparisons=true"):
+        check_chain(list(stages), ["conf=chain.yaml"])
+    remedies = ["score.score.comparisons=true", "score.score.pass_at_k=[1]", "sft.data.columns.weight=score"]
+    for remedy in (*remedies, f"score.reward.sources=[{LENGTH}]", f"score.reward.sources=[{MATH},{LENGTH}]"):
+        assert len(check_chain(list(stages), ["conf=chain.yaml", f"stages.{remedy}"])) == 3
 
 
 def test_a_new_response_does_not_inherit_the_verdict_on_an_earlier_one():

@@ -14,10 +14,12 @@ from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.owners import key_of
 from rlhf_cli.config.request import merge_request, owners_in, read_request
+from rlhf_cli.data.read.sources import paths_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch import job
 from rlhf_cli.launch.places import require_common_run_dir
-from rlhf_cli.options.schema import STAGES, flatten
+from rlhf_cli.options.schema import STAGES, SftConfig, flatten
+from rlhf_cli.options.schema.verifiers import may_have_verdicts
 from rlhf_cli.runs.input_files import named_inputs
 from rlhf_cli.runs.plan import Step, plan_start
 
@@ -157,6 +159,8 @@ def _check(link: Link, pending: Sequence[Link], weights_needed: bool) -> None:
     require_common_run_dir(plan.command)
     if plan.starts_ranks and (problems := list(_missing_adapter(plan.values, pending))):
         raise ConfigError(problems)
+    if not plan.command.resumed and (problems := list(_unselected_samples(plan.command.config, pending))):
+        raise ConfigError(problems)
 
 
 def _awaited(values: dict[str, Any], pending: Sequence[Link]) -> list[Link]:
@@ -172,3 +176,16 @@ def _missing_adapter(values: dict[str, Any], pending: Sequence[Link]) -> Iterato
         if adapter and is_within(adapter, [other.run_dir]) and not has_lora:
             advice = f"set stages.{other.stage}.lora.enabled=true, or remove merge-lora from the chain"
             yield Problem("merge.adapter", f"{adapter} will be a full model, so there is nothing to merge; {advice}")
+
+
+def _unselected_samples(config: Any, pending: Sequence[Link]) -> Iterator[Problem]:
+    """Reject SFT on generated responses whose scores will not tell which of them to train on."""
+    if not isinstance(config, SftConfig) or config.data.has_row_weights:
+        return
+    places = [Path(path).expanduser().resolve() for path in paths_of(config.data.path)]
+    for other in pending:
+        if other.stage == "score" and "generate" in other.awaited and other.run_dir.resolve() in places:
+            scoring = other.plan.command.config
+            if not (scoring.score.comparisons or may_have_verdicts(scoring.score, scoring.reward.sources)):
+                advice = "give it a verifier, or set stages.score.score.comparisons=true to train on the best ones"
+                yield Problem("data.path", f"{other.run_dir} will not tell which responses are correct; {advice}")
