@@ -29,6 +29,10 @@ LARGE_POLICY_RATE = 1e-6
 PPO_LORA_RATE = (5.4e-4, 768)  # measured on distilgpt2 (scripts/benchmarks/README.md)
 # At REFERENCE_WIDTH. Between OpenRLHF's 2e-6 for rejection sampling of Llama 3 8B and LMFlow's 2e-5 for LLaMA-7B.
 RAFT_RATE = 5e-6
+# Responses per iteration of PPO and GRPO for a large model. The first is that of DeepSeekMath 7B (arXiv 2402.03300) and
+# of OpenRLHF's examples for Llama 3 8B and 70B. Each is a multiple of the default, on which the options are checked.
+LARGE_ROLLOUT_SIZES = (1024, 512, 256)
+LARGE_MODEL_BILLIONS = 6  # of parameters; a "7B" model may have 6.7
 
 
 class Rates(NamedTuple):

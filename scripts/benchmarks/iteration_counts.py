@@ -6,9 +6,9 @@
     python scripts/benchmarks/iteration_counts.py grpo/qwen3_8b --response 4400
 
 Lengths are invented, independent and log-normal. Prompts average 150 tokens, and responses 450 before the limit, which
-is the recipe's or 2,048. The memory plan, the scheduler, the built-in engine and the division into passes are the
-program's own. generation.engine=auto counts as the built-in engine, and each GPU has its own vLLM. The first
-iterations stand for the whole run.
+is the recipe's or 2,048. The batch size, the memory plan, the scheduler, the built-in engine and the division into
+passes are the program's own. generation.engine=auto counts as the built-in engine, and each GPU has its own vLLM. The
+first iterations stand for the whole run.
 
 Tokens, steps, passes and graphs are counts. Seconds are estimates from the rates in harness/counted_engines.py, which
 no GPU has confirmed; a pass or a generation takes as long as its slowest rank. They include attention, sampling, the
@@ -59,6 +59,8 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.models.recomputation import planned_recomputation
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.automatic.rule import Phase as RulePhase
 from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
 from rlhf_cli.reward.model.passes import pass_budget, plan_passes, texts_by_rank
@@ -69,12 +71,14 @@ from rlhf_cli.stages.raft.rollout import PART
 from rlhf_cli.training.plan import cost
 from rlhf_cli.training.plan.choice import choose
 from rlhf_cli.training.plan.overrides import CHECKPOINTING, with_micro_batch, with_overrides
+from rlhf_cli.training.plan.rl.facts import data_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.workload import RlWorkload
 from rlhf_cli.training.plan.search import Hardware
 from rlhf_cli.training.rl.forward import response_batches
 from rlhf_cli.training.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.training.rl.passes import num_kl_samples
+from rlhf_cli.training.run.automatic import apply_phase
 from rlhf_cli.training.run.saving.schedule import has_fixed_interval, wait_seconds
 from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.ppo_models import as_samples
@@ -178,7 +182,9 @@ def plan(run: str, overrides: Sequence[str]) -> tuple[Any, Any, str]:
             raise ConfigError(composed.problems)
         requested = composed.config
         engine = "vllm" if requested.generation.engine == "vllm" else "own"
-        config = with_engine(with_micro_batch(requested, WORLD_SIZE), engine)
+        facts = data_facts(requested, BUNDLE.template.name, BUNDLE, NUM_PROMPTS)
+        config = apply_phase(Resolver(requested), RulePhase.DATA, requested, facts)
+        config = with_engine(with_micro_batch(config, WORLD_SIZE), engine)
         workload = RlWorkload(config, BUNDLE, LONGEST_PROMPT, WORLD_SIZE, for_gpu=True)
         choice = choose(workload, config, requested, Hardware(USABLE[80]), None)
         config = with_overrides(config, choice.overrides)

@@ -420,8 +420,12 @@ def test_what_is_refused(command: str, messages: list[str]) -> None:
 
 def test_the_machine_and_its_ranks() -> None:
     wanted = "is not a multiple of train.micro_batch_size x number of ranks = 8 x 3 = 24; allowed:"
-    assert problems("ppo | train.micro_batch_size=8", ranks=3) == [f"ppo.rollout_batch_size: 128 {wanted} 120 or 144"]
-    assert not problems("ppo | train.micro_batch_size=16", ranks=8)  # although a mini-batch has only 4 rows per rank
+    ppo = "ppo | ppo.rollout_batch_size=128"
+    assert problems(f"{ppo} | train.micro_batch_size=8", ranks=3) == [
+        f"ppo.rollout_batch_size: 128 {wanted} 120 or 144"
+    ]
+    assert not problems(f"{ppo} | train.micro_batch_size=16", ranks=8)  # although a mini-batch has only 4 rows per rank
+    assert not problems("ppo | train.micro_batch_size=8", ranks=3)  # an automatic batch is spread over any ranks
     assert problems("raft | train.micro_batch_size=8", ranks=3) == [f"train.global_batch_size: 64 {wanted} 48 or 72"]
     assert problems("raft | train.global_batch_size=36 | train.micro_batch_size=8", ranks=3) == [
         f"train.global_batch_size: 36 {wanted} 24 or 48, or set train.micro_batch_size=4"

@@ -159,6 +159,7 @@ def test_an_8b_iteration_computes_little_more_than_it_needs(stage, max_seconds):
     from iteration_counts import count_iteration
 
     short = ["generation.max_new_tokens=128", f"{stage}.num_iterations=4", "eval.num_prompts=8"]
+    short += ["ppo.rollout_batch_size=128"] if stage == "ppo" else []
     iteration = count_iteration(stage, short, mean_response=160)
     ratios = {name: phase.computed / phase.needed for name, phase in iteration.phases.items() if phase.needed}
     assert iteration.total.computed <= 1.1 * iteration.total.needed

@@ -22,6 +22,7 @@ def invented_facts(changes=None):
         facts.LACKS_MOMENTS: False,
         facts.TEMPLATE: "chatml",
         facts.WIDTH: 576,
+        facts.NUM_PARAMETERS: 135_000_000,
         facts.CRITIC: CriticStart(576, ""),
         facts.NUM_ROWS: 20,
         facts.LABEL_TOTALS: [5.0, 15.0],
@@ -58,6 +59,7 @@ def command_for(rule):
         "kl_controller": (stage, f"{stage}.kl_coef=0.1"),
         "kl_coef": (stage, *["ppo.advantage=rloo"] * (stage == "ppo")),
         "moments": ("raft", "reward.normalize=true"),
+        "rollout_batch": ("ppo", "ppo.rollout_batch_size=auto"),
         "sequence_limit": ("rm",),
     }
     return special.get(rule.name, (stage,))

@@ -47,6 +47,10 @@ def _trains_on_given_responses(config: Any) -> bool:
     return isinstance(config, RlConfig) and not config.iterations.is_generated
 
 
+def _has_judge(config: Any) -> bool:
+    return any(source.type == "judge" and not source.held_out_only for source in config.reward.sources)
+
+
 # --- from the config
 
 TUNING = Fact("the usual rates of the loss", ("dpo.loss", "model.init"), attrgetter("tuning"))
@@ -55,8 +59,12 @@ GIVEN_RESPONSES = Fact("whether the data has the responses", ("distill.responses
 HAS_EPISODES = Fact("whether there is an environment", EPISODES, attrgetter("environment.is_enabled"))
 MAY_ADD_REWARD = Fact("whether an environment may add a reward", EPISODES, attrgetter("environment.may_have_reward"))
 HAS_LEARNED_REWARD = Fact("whether the reward is learned", ("reward.sources",), attrgetter("has_learned_reward"))
+HAS_JUDGE = Fact("whether a judge scores the training responses", ("reward.sources",), _has_judge)
 HAS_TEACHER = Fact("whether a teacher scores each token", (), attrgetter("models.has_teacher"))
 HAS_CRITIC = Fact("whether there is a critic", ("ppo.advantage", "ppo.critic"), attrgetter("ppo.has_critic"))
+GROUP_SIZE = Fact(
+    "the responses per prompt", ("ppo.samples_per_prompt", "ppo.advantage", "ppo.critic"), attrgetter("ppo.group_size")
+)
 # It names no option, since a branch with another controller keeps its parent's coefficient.
 SHOWN_CONTROLLER = Fact("the KL controller", (), attrgetter("algorithm.kl_controller"))
 OVERLONG_TOKENS = Fact("the length penalty", ("ppo.overlong_tokens",), attrgetter("scoring.overlong_tokens"))
@@ -88,6 +96,7 @@ LACKS_MOMENTS = Fact(
 )
 TEMPLATE = Fact("the model's chat template", (*POLICY, "data.template"), stored_as="template")  # its name
 WIDTH = Fact("the model's hidden size", POLICY, stored_as="hidden_size")
+NUM_PARAMETERS = Fact("the number of the model's parameters", POLICY, stored_as="num_parameters")  # 0 if unknown
 REWARD_WIDTH = Fact(  # None without such a model
     "the smallest hidden size of the weighted reward models and classifiers",
     ("reward.sources",),

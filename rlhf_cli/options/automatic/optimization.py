@@ -7,7 +7,18 @@ from dataclasses import replace
 
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options import defaults
-from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, LABEL_TOTALS, NUM_RANKS, NUM_ROWS, TUNING, WIDTH
+from rlhf_cli.options.automatic.facts import (
+    CRITIC,
+    GROUP_SIZE,
+    HAS_CRITIC,
+    HAS_JUDGE,
+    LABEL_TOTALS,
+    NUM_PARAMETERS,
+    NUM_RANKS,
+    NUM_ROWS,
+    TUNING,
+    WIDTH,
+)
 from rlhf_cli.options.automatic.rule import AutomaticRule, ChosenValues, Inputs, Phase
 from rlhf_cli.options.schedule import num_steps, rate_for_size, steps_per_epoch
 from rlhf_cli.options.schema import (
@@ -61,7 +72,22 @@ def choose_epochs(inputs: Inputs) -> ChosenValues | None:
 def choose_mini_batches(inputs: Inputs) -> ChosenValues:
     """One epoch of four steps learned more in the same time than four epochs of one step, on two tasks."""
     num_mini_batches = math.gcd(inputs[ROLLOUT_BATCH], STEPS_PER_EPOCH)
-    return ChosenValues({MINI_BATCHES: num_mini_batches}, f"equal parts of {inputs[ROLLOUT_BATCH]} responses")
+    return ChosenValues({MINI_BATCHES: num_mini_batches}, "equal parts of the batch")
+
+
+def choose_rollout_batch(inputs: Inputs) -> ChosenValues:
+    """The number of optimizer steps and their rate stay the same, so a larger batch only makes each step less noisy."""
+    usual = {ROLLOUT_BATCH: int(inputs[ROLLOUT_BATCH])}
+    billions = inputs[NUM_PARAMETERS] / 1e9
+    if billions < defaults.LARGE_MODEL_BILLIONS:
+        return ChosenValues(usual, f"for a model below {defaults.LARGE_MODEL_BILLIONS}B parameters")
+    if inputs[HAS_JUDGE]:
+        return ChosenValues(usual, "a larger batch would multiply the judge's requests")
+    reason = f"for {billions:.1f}B parameters and {_counted(inputs[NUM_ROWS], 'training prompt')}"
+    for size in defaults.LARGE_ROLLOUT_SIZES:
+        if size <= inputs[NUM_ROWS] * inputs[GROUP_SIZE]:
+            return ChosenValues({ROLLOUT_BATCH: size}, reason)
+    return ChosenValues(usual, reason)
 
 
 def choose_supervised_rate(inputs: Inputs) -> ChosenValues:
@@ -175,6 +201,17 @@ PPO_STEPS = AutomaticRule(
     reads=(ROLLOUT_BATCH,),
     choose=choose_mini_batches,
     stored_in=None,
+)
+PPO_BATCH = AutomaticRule(
+    "rollout_batch",
+    PpoConfig,
+    Phase.DATA,
+    {
+        ROLLOUT_BATCH: f"128, but for a model of at least {defaults.LARGE_MODEL_BILLIONS}B parameters without a judge,"
+        " the largest of 1024, 512 and 256 that the training prompts fill"
+    },
+    reads=(ROLLOUT_BATCH, NUM_PARAMETERS, HAS_JUDGE, NUM_ROWS, GROUP_SIZE),
+    choose=choose_rollout_batch,
 )
 RATE_READS = (RATE, TUNING, WIDTH, LORA, INIT, *RUN_LENGTH)
 PREFERENCE_RATE = f"0.002 / hidden size (5e-7 for 4096), more on few rows, and {WITH_LORA}"

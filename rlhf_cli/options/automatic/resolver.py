@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from rlhf_cli.options.automatic.block import Lines, from_json, to_json, visible
-from rlhf_cli.options.automatic.facts import IS_MEASURED, NUM_RANKS, NUM_ROWS, WIDTH
+from rlhf_cli.options.automatic.facts import IS_MEASURED, NUM_PARAMETERS, NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.options.automatic.rule import (
     AutomaticRule,
     ChosenValues,
@@ -168,7 +168,7 @@ class Resolver:
 
     def measure_sizes(self) -> None:
         """Record the sizes that no rule has read because its options were set. A later command may omit those."""
-        for fact in (WIDTH, NUM_ROWS, NUM_RANKS):
+        for fact in (WIDTH, NUM_PARAMETERS, NUM_ROWS, NUM_RANKS):
             if fact in self._facts:
                 self._facts[fact]()
 

@@ -28,6 +28,7 @@ RULES = (
     lengths.truncation_alarm_rule(PpoConfig),
     lengths.truncation_alarm_rule(RaftConfig),
     optimization.BATCH_SIZE,
+    optimization.PPO_BATCH,
     optimization.NUM_EPOCHS,
     optimization.SUPERVISED_RATE,
     optimization.IMPLICIT_REWARD_RATE,

@@ -22,7 +22,6 @@ from rlhf_cli.store.branch_point import BRANCH, BRANCH_STATE
 from rlhf_cli.store.layout import is_checkpoint
 from rlhf_cli.store.manifest import read_json_object, read_manifest, with_derived_values
 from rlhf_cli.store.upgrade import upgrade_loop_state
-from rlhf_cli.training.plan.rl.epochs import with_epochs
 
 STATISTICS = "reward_statistics.json"  # in a finished run
 REWARD = ("reward.sources", "environment.path", *EPISODES)  # the options that decide the sources' values
@@ -98,7 +97,7 @@ def branch_state(resolver: Resolver, num_prompts: int, data_digest: str | None) 
     Args:
         data_digest: That of the new run; None in a dry run.
     """
-    config: PpoConfig = with_epochs(resolver.config, num_prompts)
+    config: PpoConfig = resolver.config
     ppo = config.ppo
     if ppo.continue_from is None or resolver.parent is None:
         _log_restart(config)
@@ -112,7 +111,7 @@ def branch_state(resolver: Resolver, num_prompts: int, data_digest: str | None) 
     lines.append(f"the reference is {ppo.ref or config.model.path}, and ppo.advantage is {ppo.advantage}")
     if ppo.has_critic and given.policy_iteration != given.critic_iteration:
         lines.append(f"the critic is that of iteration {given.critic_iteration}, shifted to this policy's mean return")
-    lines.append(f"the optimizer is new, and the learning rate's schedule ends with iteration {ppo.num_iterations}")
+    lines.append("the optimizer and the learning rate's schedule are new")
     if _continues_controller(config, stored):
         fields["kl_coef"] = given.kl_coef
         lines.append(f"the {ppo.kl_controller} KL coefficient continues at {fields['kl_coef']:.4g}")

@@ -21,7 +21,7 @@ from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
 from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
-from rlhf_cli.training.plan.rl.facts import model_facts
+from rlhf_cli.training.plan.rl.facts import data_facts
 from rlhf_cli.training.plan.rl.memory import largest_pass
 from rlhf_cli.training.plan.rl.reward_rows import check_reward_models, check_reward_rows
 from rlhf_cli.training.rl.generation import SampleGenerator
@@ -72,8 +72,8 @@ def start_models(
     """
     checkpoint = checkpointer.restore()
     longest = longest_context(config, prompts)
-    facts = model_facts(config, bundle.template.name, bundle)
-    config = run.resolve(Phase.DATA, facts, with_epochs(run.config, len(prompts.train)))
+    facts = data_facts(config, bundle.template.name, bundle, len(prompts.train))
+    config = with_epochs(run.resolve(Phase.DATA, facts), len(prompts.train))
     run.say(describe_epochs(config, len(prompts.train)))
     planned = plan_memory(config, bundle, prompts, run, checkpointer.resumed_from is not None)
     models = load_models(planned, bundle, prompts, checkpointer, run)

@@ -19,6 +19,7 @@ from rlhf_cli.options.automatic.block import format_block
 from rlhf_cli.options.automatic.composed import Chosen, PlannedCommand, planned_command
 from rlhf_cli.options.automatic.facts import CONTEXT, LACKS_MOMENTS, REWARD_CONTEXT, REWARD_WIDTH
 from rlhf_cli.options.automatic.lengths import RESPONSE, SEQUENCE
+from rlhf_cli.options.automatic.optimization import ROLLOUT_BATCH
 from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schema.edits import option_in, with_values
@@ -61,8 +62,8 @@ def read_parent(config: Any) -> Parent | None:
 def apply_phase(resolver: Resolver, phase: Phase, config: ConfigT, facts: Facts) -> ConfigT:
     """Return the config with the values of a phase. Raises ConfigError if other options contradict them."""
     values = resolver.resolve(phase, facts)
-    if RESPONSE in values:  # it limits options such as generation.min_new_tokens
-        check(with_values(resolver.requested, {RESPONSE: values[RESPONSE]}))
+    for key in values.keys() & {RESPONSE, ROLLOUT_BATCH}:  # they limit generation.min_new_tokens and ppo.kl_horizon
+        check(with_values(resolver.requested, {key: values[key]}))
     return with_values(config, values)
 
 

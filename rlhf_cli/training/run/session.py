@@ -90,7 +90,7 @@ class Run(Generic[ConfigT]):
         """Choose and store the automatic values of a phase, and return the new `config`. All ranks call it.
 
         Args:
-            planned: `config` with what the caller has planned: the memory, or the iterations of train.epochs.
+            planned: `config` with the memory plan and the iterations of train.epochs.
         """
         if phase in (Phase.START, Phase.DATA):  # these facts come from files, which one rank reads for all
             facts = {fact: partial(from_main, supply) for fact, supply in facts.items()}

@@ -49,8 +49,9 @@ def test_sft_keeps_rows_of_24000_tokens_whole(dry_run):
     [([], 80, 32768), ([], 20, 8192), (["data.chat_template_kwargs={enable_thinking: false}"], 80, None)],
 )
 def test_grpo_plans_for_the_longest_reasoning_that_fits(dry_run, options, gib, limit):
-    rows = [{"prompt": f"{n} + 1?", "reference": str(n + 1)} for n in range(64)]
+    rows = [{"prompt": f"{n} + 1?", "reference": str(n + 1)} for n in range(128)]
     shown = dry_run("grpo", rows, "reward.sources=[{type: math}]", *options, gib=gib)
+    assert "100 of 1024 responses (128 prompts x 8)" in shown
     assert re.findall(r"planned for ([\d,]+) tokens", shown) == ([f"{limit:,}"] if limit else [])
     assert int(re.search(r"train\.micro_batch_tokens=(\d+)", shown)[1]) > (limit or 2048)
 

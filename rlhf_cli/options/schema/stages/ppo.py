@@ -58,7 +58,7 @@ LEAST_EVAL_INTERVAL = 5
 class PpoMethodConfig(RlMethodConfig):
     """Proximal policy optimization (arXiv 1707.06347) with a KL penalty to the reference, and its variants."""
 
-    rollout_batch_size: int = opt(128, "responses per iteration, over all ranks", ge=1)
+    rollout_batch_size: IntOrAuto = opt(UnsetInt(128), "responses per iteration, over all ranks", ge=1)
     samples_per_prompt: int | None = opt(
         None, "responses per prompt (group size); null = 1 with a critic or reinforce++, otherwise 4", ge=1
     )
@@ -253,7 +253,7 @@ class PpoMethodConfig(RlMethodConfig):
         if self.kl_controller == "adaptive" and self.rollout_batch_size >= 5 * self.kl_horizon:
             yield Problem(
                 "kl_horizon",
-                f"{self.kl_horizon}: one step of {self.rollout_batch_size} responses (ppo.rollout_batch_size) could"
+                f"{self.kl_horizon}: one step of {self.rollout_batch_size:d} responses (ppo.rollout_batch_size) could"
                 " make the coefficient zero or negative; allowed: more than a fifth of that number",
             )
 
@@ -279,7 +279,7 @@ class PpoMethodConfig(RlMethodConfig):
             nearest = " or ".join(str(number * unit) for number in (whole, whole + 1) if number)
             yield Problem(
                 "rollout_batch_size",
-                f"{self.rollout_batch_size} is not a multiple of both ppo.samples_per_prompt = {self.group_size} and"
+                f"{self.rollout_batch_size:d} is not a multiple of both ppo.samples_per_prompt = {self.group_size} and"
                 f" ppo.num_mini_batches = {self.num_mini_batches}; use {nearest}",
             )
 

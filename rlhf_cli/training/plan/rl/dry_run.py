@@ -46,7 +46,7 @@ from rlhf_cli.training.plan.choice import (
 from rlhf_cli.training.plan.disk import describe_disk
 from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
-from rlhf_cli.training.plan.rl.facts import model_facts
+from rlhf_cli.training.plan.rl.facts import data_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.models import PlannedModels, comparable_bundle
 from rlhf_cli.training.plan.rl.response_room import has_room, room_facts, with_planned_lengths
@@ -91,7 +91,7 @@ def show_plan(
         ConfigError: The run cannot fit on this node's GPUs.
     """
     bundle = bundle or load_policy_bundle(requested)
-    config = with_micro_batch(requested, world_size)
+    config = requested
     toolbox = open_toolbox(config.environment)
     tools_of = toolbox.tools_of if toolbox else None
     if prompts is None:
@@ -100,8 +100,9 @@ def show_plan(
         )
         prompts = without_held_out_prompts(prompts, None)
     bundle = for_data(bundle, prompts, config)
-    facts = model_facts(config, bundle.template.name, comparable_bundle(config, bundle))
-    config = apply_phase(resolver, Phase.DATA, with_epochs(config, len(prompts.train)), facts)
+    facts = data_facts(config, bundle.template.name, comparable_bundle(config, bundle), len(prompts.train))
+    config = apply_phase(resolver, Phase.DATA, config, facts)
+    config = with_micro_batch(with_epochs(config, len(prompts.train)), world_size)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
     longest = longest_context(config, prompts)
     is_resumed = planned_command.get(PlannedCommand()).resumed is not None

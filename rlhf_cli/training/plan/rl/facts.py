@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 
+from transformers import PretrainedConfig
+
+from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.heads.reward_head import load_reward_config
-from rlhf_cli.options.automatic.facts import CRITIC, TEMPLATE, WIDTH
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.options.automatic.facts import CRITIC, NUM_PARAMETERS, NUM_ROWS, TEMPLATE, WIDTH
 from rlhf_cli.options.automatic.models import CriticStart
 from rlhf_cli.options.automatic.rule import Facts
 from rlhf_cli.options.schema import RlConfig
@@ -15,13 +20,26 @@ from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.start import find_start, policy_config
 
 
-def model_facts(config: RlConfig, template: str, bundle: TokenizerBundle | None) -> Facts:
+def data_facts(config: RlConfig, template: str, bundle: TokenizerBundle | None, num_prompts: int) -> Facts:
     """`bundle` is the policy's, with which a critic must agree; None to assume that it does."""
-    return {TEMPLATE: lambda: template, WIDTH: partial(_width, config), CRITIC: partial(_critic, config, bundle)}
+    return {
+        TEMPLATE: lambda: template,
+        NUM_ROWS: lambda: num_prompts,
+        WIDTH: lambda: hidden_size(_policy(config)),
+        NUM_PARAMETERS: partial(_num_parameters, config),
+        CRITIC: partial(_critic, config, bundle),
+    }
 
 
-def _width(config: RlConfig) -> int:
-    return hidden_size(policy_config(find_start(config.model.path, config.model.revision), config.model))
+def _policy(config: RlConfig) -> PretrainedConfig:
+    return policy_config(find_start(config.model.path, config.model.revision), config.model)
+
+
+def _num_parameters(config: RlConfig) -> int:
+    try:
+        return count_parameters(meta_model(_policy(config))).total
+    except UnknownStructure:  # it may still load and train
+        return 0
 
 
 def _critic(config: RlConfig, bundle: TokenizerBundle | None) -> CriticStart:
