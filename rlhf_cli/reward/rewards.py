@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.lazy_map import LazyMap
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import LoadedFunction
 from rlhf_cli.data.parse.cells import report_types
@@ -93,11 +94,6 @@ class Rewards:
         """Whether all ranks must score the same texts together, with `reward.distributed.score_on_all_ranks`."""
         return any(source.type == "judge" for source in self.config.sources)
 
-    @property
-    def needs_groups(self) -> bool:
-        """Whether a source may compare the responses to a prompt."""
-        return any(source.kind.compares for source in self.config.sources)
-
     def score(self, texts: Sequence[ScoredText], progress: Progress = lambda scored: None) -> Scores:
         """Score N texts in this process. Each source reports to `progress`, so it counts to N * len(sources)."""
         by_source = {
@@ -110,7 +106,7 @@ class Rewards:
     def combine(self, texts: Sequence[ScoredText], by_source: dict[str, Tensor]) -> Scores:
         """Apply the weights and clipping, and count the unscored texts."""
         config = self.config
-        responses = [Response(text.response, text.has_crashed, columns=text.columns) for text in texts]
+        responses = LazyMap(lambda text: Response(text.response, text.has_crashed, columns=text.columns), texts)
         scores = shape(ScorePlan(config.sources, config.clip, config.has_running_moments), by_source, responses)
         if (unscored := scores.score.isnan()).any():
             self.stats[""].counts["unscored"] += int(unscored.sum())

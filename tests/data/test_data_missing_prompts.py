@@ -8,8 +8,8 @@ from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, SourceConfig
-from rlhf_cli.stages.score.rows import survey_rows
+from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, RewardConfig, SourceConfig
+from rlhf_cli.stages.score.parts import survey_rows
 from tests.support.conversations import save, say
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.notices import record_notices
@@ -179,7 +179,7 @@ def test_plain_text_beside_a_prompt_needs_its_format(prepare, columns, keys, is_
 @pytest.mark.parametrize(("rows", "count"), [([PROMPTED, BARE, BARE], 1), ([PROMPTED, CHATS], 0)])
 def test_score_warns_of_pairs_without_a_prompt(tmp_path, rows, count):
     data = SourceConfig(path=str(save(tmp_path / "a.jsonl", rows)))
-    (info,), _ = survey_rows(data, open_sources(data, data.path))
+    (info,) = survey_rows(data, open_sources(data, data.path), RewardConfig()).info
     assert info["kept"] == len(rows)
     assert sum("without a prompt" in warning for warning in info.get("warnings", ())) == count
 

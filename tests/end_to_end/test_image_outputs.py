@@ -22,11 +22,11 @@ from rlhf_cli.data.kept_images import keep_image, with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import Message, PlacedImage, prompt_value
-from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
+from rlhf_cli.options.schema import AnnotationConfig, RewardConfig, SourceConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.stages.annotate.study import Item
 from rlhf_cli.stages.raft.store import ResponseStore
-from rlhf_cli.stages.score.rows import survey_rows
+from rlhf_cli.stages.score.parts import survey_rows
 from tests.support.http_server import Server, sent_reds, verdict
 from tests.support.image_data import images_of
 from tests.support.image_families import write_image, write_image_model
@@ -106,9 +106,9 @@ def test_stored_scores_and_raft_responses_depend_on_the_images(tmp_path):
         path=str(write_rows(tmp_path / "a.jsonl", [{"prompt": "?", "response": "!", "image": "0.png"}]))
     )
     before = write_image(tmp_path, 0)
-    _, digest = survey_rows(data, open_sources(data, data.path))
+    digest = survey_rows(data, open_sources(data, data.path), RewardConfig()).images
     shutil.copy(write_image(tmp_path, 3).path, before.path)
-    assert survey_rows(data, open_sources(data, data.path))[1] != digest
+    assert survey_rows(data, open_sources(data, data.path), RewardConfig()).images != digest
 
     def store(image):
         return ResponseStore(tmp_path, 1, {}, [Prompt(np.arange(3), asked(image), "What?", {}, "")])

@@ -20,8 +20,8 @@ from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, ScoreConfi
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.stages import score
+from rlhf_cli.stages.score.parts import survey_rows
 from rlhf_cli.stages.score.results import summarise
-from rlhf_cli.stages.score.rows import survey_rows
 from rlhf_cli.stages.score.summary import make_summary
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.reward_models import write_decoder, write_run
@@ -130,7 +130,7 @@ def test_a_line_for_every_kind_of_row(run_on_ranks: Any, tmp_path: Path) -> None
 def test_rows_without_a_reply_are_counted_or_end_the_run(tmp_path: Path) -> None:
     def count(*rows: Any, **options: Any) -> dict[str, Any]:
         settings = SourceConfig(path=str(write_rows(tmp_path / "talk.jsonl", rows)), **options)
-        (tally,), _ = survey_rows(settings, open_sources(settings, settings.path))
+        (tally,) = survey_rows(settings, open_sources(settings, settings.path), RewardConfig()).info
         return tally
 
     rows = {"messages": TALK}, {"messages": TALK[:1]}, {"messages": 3}

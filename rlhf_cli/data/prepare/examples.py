@@ -27,7 +27,7 @@ from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.prepare.tokenized import trains_on_ids
 from rlhf_cli.data.read.image_files import ImageFiles
 from rlhf_cli.data.read.json_files import LazyRow
-from rlhf_cli.data.read.sources import Source, SourceStats, decoded_row, read_file, read_files_lazily
+from rlhf_cli.data.read.sources import Position, Source, SourceStats, decoded_row, read_file, read_files_lazily
 from rlhf_cli.data.render.images import ImageSpans
 from rlhf_cli.data.render.templates import Template, render
 from rlhf_cli.data.render.tokenize import EncodedRow
@@ -122,7 +122,11 @@ class RawRow(NamedTuple):
 
 
 def parsed_rows(
-    data: SourceConfig, sources: Sequence[Source], row_format: str | None = None, tokenizer: Any | None = None
+    data: SourceConfig,
+    sources: Sequence[Source],
+    row_format: str | None = None,
+    tokenizer: Any | None = None,
+    is_wanted: Callable[[Position], bool] | None = None,
 ) -> Iterator[tuple[Source, rows.ParsedRow]]:
     """Yield the first `data.limit` rows of all sources together, parsed. The sources' statistics are reset.
 
@@ -131,6 +135,7 @@ def parsed_rows(
     Args:
         row_format: Builds a plain text from the columns (`data.row_format`).
         tokenizer: Decides between the text and the token ids of a file that has both.
+        is_wanted: Selects rows by their `Source.position`. The others are not parsed.
     """
     for source in sources:
         source.stats = SourceStats()
@@ -139,6 +144,8 @@ def parsed_rows(
         for raw in raw_rows(data, sources, row_format, tokenizer):
             source = sources[raw.source_index]
             source.stats.rows += 1
+            if is_wanted and not is_wanted(source.position):
+                continue
             parsed = parser.parse(source, raw)
             if isinstance(parsed, RowError):
                 source.bad_row(parsed, data.on_bad_row)

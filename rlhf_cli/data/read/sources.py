@@ -57,6 +57,8 @@ ROW_COUNTERS = {".jsonl": count_lines, ".ndjson": count_lines, ".parquet": count
 MAX_WARNINGS = 10  # about the content of one source
 LFS_POINTER = b"version https://git-lfs"
 
+Position = tuple[int, int]  # the number of a source, and of a row in it
+
 
 class SourceError(DataError):
     """A path that cannot be opened. `problem` holds the option that names it and the reason.
@@ -134,6 +136,7 @@ class Source:
         entries_with: For a mapped column that one of its files lacks, an entry that has it, with all its columns.
         column_types: The result of `cells.column_types` for each table that was read, by the number of its file.
         stats: Statistics of the last pass over the rows.
+        skipped: The rows that any pass has skipped.
         on_media: Is called for each row that refers to an image, a video or audio, with its images or its fault.
         on_warning: Receives the text and the subject of each new warning, instead of the user.
     """
@@ -152,8 +155,14 @@ class Source:
     entries_with: dict[str, tuple[str, set[str]]] = field(default_factory=dict)
     column_types: dict[int, dict[str, str]] = field(default_factory=dict)
     stats: SourceStats = field(default_factory=SourceStats)
+    skipped: set[Position] = field(default_factory=set)
     on_media: Callable[[Source, Images, str], None] | None = None
     on_warning: Callable[[str, str], None] | None = None
+
+    @property
+    def position(self) -> Position:
+        """That of the row which was read last."""
+        return self.number, self.stats.rows
 
     @property
     def is_trained_on(self) -> bool:
@@ -206,6 +215,7 @@ class Source:
         raise_unless_skipped(error, on_bad_row)
         self.stats.dropped[error.reason] += 1
         self.stats.skipped[error.reason] += 1
+        self.skipped.add(self.position)
 
     def as_info(self, trained: bool = False) -> dict[str, Any]:
         """Return the source's entry in the manifest. `trained` adds the number of trained tokens."""

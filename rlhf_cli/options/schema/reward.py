@@ -430,6 +430,11 @@ class RewardConfig(Options):
                 yield from unread(source, ("held_out_only",), "`rlhf ppo`, `grpo` or `raft`", f"sources[{number}].")
 
     @property
+    def needs_groups(self) -> bool:
+        """Whether a source may compare the responses to a prompt."""
+        return any(source.kind.compares for source in self.sources)
+
+    @property
     def normalizes_models(self) -> bool:
         """Whether each reward model's scores are normalized by the statistics stored with it."""
         return self.normalize and not self.has_running_moments

@@ -192,7 +192,7 @@ def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_si
     A part has PART responses for each rank, which fill a reward model's passes. If a source may compare the responses
     of a call, it has whole groups instead, and does not depend on the number of ranks.
     """
-    if loop.models.rewards.needs_groups:
+    if loop.models.rewards.config.needs_groups:
         size = math.ceil(PART / group_size) * group_size
     else:
         size = PART * loop.run.ranks.world_size

@@ -24,7 +24,9 @@ from rlhf_cli.stages.score.rows import OUTPUT, located_rows
 Line = dict[str, Any]
 
 
-def join_parts(config: ScoreConfig, rewards: Rewards, run_dir: Path, parts: Path) -> tuple[AccuracyTable, PassRates]:
+def join_parts(
+    config: ScoreConfig, rewards: Rewards, run_dir: Path, parts: Path, benchmarks: Benchmarks
+) -> tuple[AccuracyTable, PassRates]:
     """Write all parts in order as one file, which appears when it is complete. Returns the counts of its verdicts."""
     files = sorted(parts.glob("part_*.jsonl"))
     check_space(run_dir, sum(file.stat().st_size for file in files), OUTPUT)
@@ -34,7 +36,7 @@ def join_parts(config: ScoreConfig, rewards: Rewards, run_dir: Path, parts: Path
     rates = PassRates()
     lines = _read(files)
     if verifiers is not None:
-        lines = _graded(config, rewards, verifiers, lines, table, rates)
+        lines = _graded(config, rewards, verifiers, benchmarks, lines, table, rates)
     write_rows(run_dir / OUTPUT, lines if len(rewards.names) > 1 else map(_without_parts, lines))
     return table, rates
 
@@ -56,6 +58,7 @@ def _graded(
     config: ScoreConfig,
     rewards: Rewards,
     verifiers: Verifiers,
+    benchmarks: Benchmarks,
     lines: Iterator[Line],
     table: AccuracyTable,
     rates: PassRates,
@@ -64,11 +67,10 @@ def _graded(
 
     The columns come from the data again, since a line has renamed some: its `data_source` may be the row's `source`.
     """
-    benchmarks = Benchmarks((source.path, texts[0].columns) for source, _, texts in located_rows(config.data))
     problem_of = ProblemKeys(rewards.needs)
     numbers: dict[bytes, int] = {}
     answers = AnswerGroups(rewards.sources)
-    for index, (line, (source, _, (text, *_))) in enumerate(zip(lines, located_rows(config.data), strict=True)):
+    for line, (source, _, (text, *_)) in zip(lines, located_rows(config.data), strict=True):
         if "score" not in line:  # a pair or a ranking
             yield line
             continue
@@ -83,5 +85,5 @@ def _graded(
         vote = answers.vote((policy, number), text, values)
         grade = Grade(policy, benchmarks.name(source.path, text.columns), number, correct, vote)
         table.add(grade)
-        rates.add(index, grade)
+        rates.add(source.position, grade)
         yield with_grade(line, grade)

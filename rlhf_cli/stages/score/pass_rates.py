@@ -13,6 +13,7 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.parse.samples import CORRECT, PROBLEM_NUMBER
 from rlhf_cli.data.prepare.prompts import REFERENCE
+from rlhf_cli.data.read.sources import Position
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns
 from rlhf_cli.data.subsets import with_benchmark
 from rlhf_cli.options.schema import SourceConfig
@@ -20,7 +21,7 @@ from rlhf_cli.reward.columns import IS_REPLY, cells_to_store, with_ignored_image
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
 from rlhf_cli.reward.quality.accuracy_table import GRADE_COLUMNS, Grade
 from rlhf_cli.reward.source import REASONING_MARKS, STARTS_IN_REASONING, ScoredText
-from rlhf_cli.stages.score.rows import scorable_rows
+from rlhf_cli.stages.score.rows import located_rows
 
 PROBLEMS = "problems.jsonl"
 SOMETIMES_SOLVED = "sometimes_solved.jsonl"
@@ -33,7 +34,7 @@ Row = dict[str, Any]
 
 @dataclass(slots=True)
 class _Count:
-    first_row: int
+    first_row: Position
     benchmark: str
     num_scored: int = 0
     num_correct: int = 0
@@ -45,8 +46,8 @@ class PassRates:
     def __init__(self) -> None:
         self._counts: dict[int, _Count] = {}
 
-    def add(self, row_index: int, grade: Grade) -> None:
-        count = self._counts.setdefault(grade.problem_number, _Count(row_index, grade.benchmark))
+    def add(self, position: Position, grade: Grade) -> None:
+        count = self._counts.setdefault(grade.problem_number, _Count(position, grade.benchmark))
         count.num_scored += grade.correct is not None
         count.num_correct += grade.correct is True
 
@@ -63,11 +64,11 @@ class PassRates:
 
     def _rows(self, data: SourceConfig, run_dir: Path) -> Iterator[Row]:
         by_row = {count.first_row: count for count in self._counts.values()}
-        for index, (_, texts) in enumerate(scorable_rows(data)):
-            if count := by_row.get(index):
-                rate = count.num_correct / count.num_scored if count.num_scored else None
-                row = with_benchmark(problem_row(texts[0]), count.benchmark)
-                yield from with_kept_images([row | {"pass_rate": rate, "num_responses": count.num_scored}], run_dir)
+        for source, _, texts in located_rows(data, is_wanted=by_row.__contains__):
+            count = by_row[source.position]
+            rate = count.num_correct / count.num_scored if count.num_scored else None
+            row = with_benchmark(problem_row(texts[0]), count.benchmark)
+            yield from with_kept_images([row | {"pass_rate": rate, "num_responses": count.num_scored}], run_dir)
 
 
 def problem_row(text: ScoredText) -> Row:

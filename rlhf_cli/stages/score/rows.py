@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from rlhf_cli.data import rows as parsed
-from rlhf_cli.data.images import digest_of
 from rlhf_cli.data.parse.cells import with_label
 from rlhf_cli.data.parse.formats import answer_row
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.prepare.examples import parsed_rows
-from rlhf_cli.data.prepare.summary import warn_of_skipped_rows
-from rlhf_cli.data.read.sources import Source, open_sources
+from rlhf_cli.data.read.sources import Position, Source, open_sources
 from rlhf_cli.data.rows import Message, ParsedRow, RowError, prompt_value, transcript_columns, with_columns
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
@@ -28,43 +26,21 @@ OUTPUT = SCORES
 SCORE_KEYS = ("score", "scores", "chosen_score", "rejected_score", "score_margin", "by_source")
 
 
-def survey_rows(data: SourceConfig, sources: list[Source]) -> tuple[list[dict[str, Any]], str]:
-    """Count and check all rows before any model is loaded. Raises DataError when there is nothing to score.
-
-    Returns:
-        The manifest's entry of each source, and a digest of all images, which is "" without any.
-    """
-    num_rows = 0
-    digests = bytearray()
-    for _, texts in scorable_rows(data, sources):
-        num_rows += 1
-        for text in texts:
-            for image in text.images:
-                digests.extend(bytes.fromhex(image.digest))
-    if not num_rows:
-        dropped = {reason: n for source in sources for reason, n in source.stats.dropped.items()}
-        raise DataError(f"data.path: no row can be scored; dropped rows: {dropped or 'none'}")
-    infos = [source.as_info() for source in sources]
-    for info in infos:
-        warn_of_skipped_rows(info)
-    return infos, digest_of(bytes(digests)) if digests else ""
-
-
 def total(info: list[dict[str, Any]], count: str) -> int:
     """A count of all sources together: kept = rows to score, sequences = the texts in them."""
     return sum(entry[count] for entry in info)
 
 
-def scorable_rows(data: SourceConfig, sources: Sequence[Source] = ()) -> Iterator[tuple[ParsedRow, list[ScoredText]]]:
-    """Each row that is kept, in file order, with its texts. `sources` count the rows; by default, new ones do."""
-    return ((row, texts) for _, row, texts in located_rows(data, sources))
+def scorable_rows(data: SourceConfig) -> Iterator[tuple[ParsedRow, list[ScoredText]]]:
+    """Each row that is kept, in file order, with its texts."""
+    return ((row, texts) for _, row, texts in located_rows(data))
 
 
 def located_rows(
-    data: SourceConfig, sources: Sequence[Source] = ()
+    data: SourceConfig, sources: Sequence[Source] = (), is_wanted: Callable[[Position], bool] | None = None
 ) -> Iterator[tuple[Source, ParsedRow, list[ScoredText]]]:
-    """As `scorable_rows`, with the source of each row."""
-    for source, row in parsed_rows(data, list(sources) or open_sources(data, data.path)):
+    """As `scorable_rows`, with the source of each row. `sources` count the rows; by default, new ones do."""
+    for source, row in parsed_rows(data, list(sources) or open_sources(data, data.path), is_wanted=is_wanted):
         try:
             texts = row_texts(replace(row, columns=restored_columns(row.columns)))
         except RowError as error:

@@ -39,6 +39,7 @@ from rlhf_cli.stages.score.parts import (
     in_parts,
     made_from,
     score_parts,
+    survey_rows,
 )
 from rlhf_cli.stages.score.pass_rates import PROBLEMS, SOMETIMES_SOLVED
 from rlhf_cli.stages.score.probing import (
@@ -50,7 +51,7 @@ from rlhf_cli.stages.score.probing import (
     summarize_probes,
 )
 from rlhf_cli.stages.score.results import pass_metrics, read_lines, summarise
-from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, survey_rows, total, training_texts
+from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, total, training_texts
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
 from rlhf_cli.store.layout import COMPARISONS
 from rlhf_cli.training.plan.reward_models import describe_memory
@@ -65,7 +66,8 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     """Score as the config says. Returns the metrics, which are also in the manifest; {} when interrupted."""
     ranks, run_dir = run.ranks, run.run_dir
     sources = open_sources(config.data, config.data.path)
-    info, images = from_main(lambda: survey_rows(config.data, sources))
+    survey = from_main(lambda: survey_rows(config.data, sources, config.reward))
+    info = survey.info
     run.update_manifest(data=info)
     from_main(lambda: _check_coverage(config))
     from_main(lambda: _check_leakage(config))
@@ -74,7 +76,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     check_functions(config.reward)
     rewards = open_rewards(config.reward, ranks.device)
     require_cell_types(run, info, rewards.sources)
-    rewards.expect_data(info, bool(images))
+    rewards.expect_data(info, bool(survey.images))
     from_main(lambda: rewards.check_tests(texts[0] for _, texts in scorable_rows(config.data)))
     from_main(lambda: rewards.check_references(texts[0] for _, texts in scorable_rows(config.data)))
     if config.score.probes:
@@ -83,10 +85,10 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     for name, description in rewards.describe(lambda: _all_texts(config)).items():
         run.say(f"{name}: {description}")
     if ranks.is_main:
-        shown = reward_inputs(config.reward, rewards.sources, _first_texts(config, rewards))
+        shown = reward_inputs(config.reward, rewards.sources, _first_texts(config))
         show_inputs(run.display, EXAMPLE, shown, is_detail=True)
-    parts = broadcast_object(open_unfinished(run, made_from(run, info, images)) if ranks.is_main else Path())
-    from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.needs_groups))
+    parts = broadcast_object(open_unfinished(run, made_from(run, info, survey.images)) if ranks.is_main else Path())
+    from_main(lambda: discard_outdated_parts(run, sources, parts, survey))
 
     run.watch.loop_started()
     num_rows, num_texts = total(info, "kept"), total(info, "sequences")
@@ -95,7 +97,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     plan = plan_probes(config, num_rows) if config.score.probes else None
     try:
         with kept_with(parts):
-            score_parts(run, sources, rewards, parts, progress)
+            score_parts(run, sources, rewards, parts, survey, progress)
             progress.show(num_rows)
             stats = total_metrics(rewards)
             probe_lines = score_probes(run, plan, rewards, parts) if plan else []
@@ -108,7 +110,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     passes: dict[str, float] = {}
     with long_work():  # comparing the answers may take long
         if ranks.is_main:
-            table, rates = join_parts(config, rewards, run_dir, parts)
+            table, rates = join_parts(config, rewards, run_dir, parts, survey.benchmarks)
             passes = rates.write(config.data, run_dir) | pass_metrics(table, config.score.pass_at_k)
             if entries := table.entries():
                 summary[ACCURACY_TABLE] = entries
@@ -146,8 +148,8 @@ def _all_texts(config: ScoreConfig) -> Iterator[ScoredText]:
     return (text for _, texts in scorable_rows(config.data) for text in texts)
 
 
-def _first_texts(config: ScoreConfig, rewards: Rewards) -> list[ScoredText]:
-    parts = in_parts(scorable_rows(config.data), SAMPLE_ROWS, rewards.needs_groups)
+def _first_texts(config: ScoreConfig) -> list[ScoredText]:
+    parts = in_parts(scorable_rows(config.data), SAMPLE_ROWS, config.reward.needs_groups)
     return first_texts(config.reward.sources, ([text for _, texts in part for text in texts] for part in parts))
 
 
@@ -175,7 +177,7 @@ run = as_rank(score)
 def dry_run(config: ScoreConfig, world_size: int) -> None:
     """Look through the data and open the sources for a job of `world_size` ranks; print what it would do."""
     sources = open_sources(config.data, config.data.path)
-    info, images = survey_rows(config.data, sources)
+    info, images, *_ = survey_rows(config.data, sources, config.reward)
     rows = [("rows", f"{total(info, 'kept'):,}"), ("texts to score", f"{total(info, 'sequences'):,}")]
     rows += [("ranks", str(world_size))]
     rows += [(f"dropped: {reason}", f"{n:,}") for entry in info for reason, n in entry["dropped"].items()]
@@ -189,7 +191,7 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
     rows += rewards.describe(lambda: _all_texts(config)).items()
     rows += describe_coverage(coverage)
     rows += describe_memory(config.reward, torch.cuda.is_available() or world_size > 1)
-    tried = _first_texts(config, rewards)
+    tried = _first_texts(config)
     rows += try_sources(rewards, tried, Workload(total(info, "sequences"), fractions=coverage[ROWS].fractions))
     if config.score.probes:
         check_probes(rewards)
