@@ -76,11 +76,16 @@ def json_lines(rows: Iterable[Any]) -> str:
 
 
 def whole_rows(path: Path, advice: str) -> list[dict[str, Any]]:
-    """`read_rows` of a file that may not be there yet. Raises CheckpointError for a damaged line, with the advice."""
-    rows, damaged = read_rows(path, lambda row: True) if path.is_file() else ([], [])
-    if damaged:
-        raise CheckpointError(f"{path}:{damaged[0]} is corrupt; {advice}")
-    return rows
+    """The rows of `whole_lines`."""
+    return [row for _, row in whole_lines(path, advice)]
+
+
+def whole_lines(path: Path, advice: str) -> Iterator[tuple[int, dict[str, Any]]]:
+    """The offsets and rows of a file that may not exist yet. A corrupt line raises CheckpointError with the advice."""
+    for number, offset, row in scan_lines(path) if path.is_file() else ():
+        if row is None:
+            raise CheckpointError(f"{path}:{number} is corrupt; {advice}")
+        yield offset, row
 
 
 def read_object(file: Path) -> dict[str, Any]:

@@ -23,7 +23,7 @@ def warn_of_unshared_tasks(samples: Iterable[Sample]) -> None:
     for sample in samples:
         prompt = sample.prompt
         episode = sample.episode
-        task: object = sample.prompt_key
+        task: object = hash(sample.prompt_key)
         problem = RESET_DIFFERS
         if episode is not None and episode.agent is not None:
             if not episode.agent.num_turns:  # it has the row's prompt

@@ -22,6 +22,7 @@ from rlhf_cli.reward.source import Progress, RewardSource, ScoredText
 from rlhf_cli.reward.where import score_applicable
 
 HEARTBEAT_SECONDS = 1.0
+TEXTS_AT_ONCE = 4096  # in memory, for a source that scores each text on its own
 
 T = TypeVar("T")
 
@@ -87,7 +88,8 @@ def own_calls(source: RewardSource, texts: Sequence[ScoredText], missing: list[i
         return [texts_by_rank(texts, missing, ranks.world_size)[ranks.rank]]
     calls = source.calls(texts) if hasattr(source, "calls") else None
     if calls is None:
-        return [missing[ranks.rank :: ranks.world_size]]
+        mine = missing[ranks.rank :: ranks.world_size]
+        return [mine[start : start + TEXTS_AT_ONCE] for start in range(0, max(1, len(mine)), TEXTS_AT_ONCE)]
     wanted = set(missing)
     return [[i for i in range(call.start, call.stop) if i in wanted] for call in calls[ranks.rank :: ranks.world_size]]
 

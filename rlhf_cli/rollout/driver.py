@@ -42,6 +42,7 @@ def run_jobs(
     should_stop: Callable[[], bool],
     needed: Collection[int] | None = None,
     version: int | None = None,
+    keeps_samples: bool = True,
 ) -> Outcome:
     """Work on this rank's jobs, which may be none. All ranks call it.
 
@@ -51,6 +52,7 @@ def run_jobs(
         should_stop: Polled during generation.
         needed: The keys of the jobs that must finish; None = all.
         version: See `Demand`.
+        keeps_samples: If false, only `on_sample` gets the samples, and the outcome has none.
 
     Raises:
         StopRequested: On all ranks, if `should_stop` returned True on any.
@@ -64,8 +66,15 @@ def run_jobs(
     missing = set(jobs if needed is None else needed)
     board = Board()
     failure: Exception | None = None
+    samples: dict[int, Sample] = {}
+
+    def take(key: int, sample: Sample) -> None:
+        if keeps_samples:
+            samples[key] = sample
+        on_sample(key, sample)
+
     with engine.open(sampling, stop, Demand(requests, workload.max_episodes, version)) as generation:
-        driver = Driver(generation, workload, board, missing, on_sample, should_stop)
+        driver = Driver(generation, workload, board, missing, take, should_stop)
         try:
             driver.run(jobs)
         except (JobFailed, StopRequested) as error:
@@ -79,7 +88,7 @@ def run_jobs(
         for found in failures:
             if isinstance(found, kind):
                 raise found
-    return Outcome(driver.samples, unfinished, generation.counts)
+    return Outcome(samples, unfinished, generation.counts)
 
 
 class Driver:
@@ -100,7 +109,6 @@ class Driver:
         self.missing = needed
         self.on_sample = on_sample
         self.should_stop = should_stop
-        self.samples: dict[int, Sample] = {}
         self.is_stopping = False
         self._num_polls = 0
 
@@ -143,7 +151,6 @@ class Driver:
 
     def _take(self, samples: Mapping[int, Sample]) -> None:
         for key, sample in samples.items():
-            self.samples[key] = sample
             self.missing.discard(key)
             try:
                 self.on_sample(key, sample)

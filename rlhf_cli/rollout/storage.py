@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, TextIO
 
 import numpy as np
 import safetensors.numpy
 
-from rlhf_cli.common.files import whole_rows
+from rlhf_cli.common.files import whole_lines, whole_rows
+from rlhf_cli.common.lazy_map import LazyMap
+from rlhf_cli.common.lines import drop_cut_line, row_at
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import AgentRecord, Episode, Response, Sample, ToolUse
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import NOTHING, Sampled
+
+ADVICE = "remove that line, and the response will be generated again"
+CACHED_SAMPLES = 64  # a forward pass reads each of its samples several times
 
 Row = dict[str, Any]
 
@@ -26,10 +32,35 @@ def response_line(number: int, sample: Sample, **columns: Any) -> str:
     return json.dumps({"sample": number, **response_row(sample), **columns}, ensure_ascii=False) + "\n"
 
 
+def scan_responses(folder: Path) -> Iterator[tuple[Path, int, Row]]:
+    """Yield the rows of all ranks' files written_RANK.jsonl, each after its file and its offset."""
+    for path in sorted(folder.glob("written_*.jsonl")):
+        for offset, row in whole_lines(path, ADVICE):
+            yield path, offset, row
+
+
 def read_responses(folder: Path) -> dict[int, Row]:
-    """The rows of all ranks' files written_RANK.jsonl, by the number of their sample."""
-    paths = sorted(folder.glob("written_*.jsonl"))
-    return {row["sample"]: row for path in paths for row in complete_rows(path)}
+    """The rows of `scan_responses`, by the number of their sample."""
+    return {row["sample"]: row for _, _, row in scan_responses(folder)}
+
+
+def stored_samples(folder: Path, prompts: Sequence[Prompt], per_prompt: int) -> Sequence[Sample]:
+    """The `per_prompt` samples of each prompt, in order. They stay on disk, and are read at every use."""
+    total = len(prompts) * per_prompt
+    paths: list[Path | None] = [None] * total
+    offsets = np.zeros(total, np.int64)
+    for path, offset, row in scan_responses(folder):
+        paths[row["sample"]] = path
+        offsets[row["sample"]] = offset
+
+    @lru_cache(CACHED_SAMPLES)
+    def read(number: int) -> Sample:
+        path = paths[number]
+        assert path is not None, f"{folder} lacks response {number}"
+        with path.open("rb") as file:
+            return sample_of(prompts[number // per_prompt], row_at(file, int(offsets[number])))
+
+    return LazyMap(read, range(total))
 
 
 def response_row(sample: Sample, shown: Row | None = None) -> Row:
@@ -164,13 +195,12 @@ def _sampled(row: Row, pieces: Sequence[Sampled]) -> Sampled:
 def open_to_append(path: Path) -> TextIO:
     """Behind the last whole line: a kill may have cut the one after it."""
     if path.is_file():
-        with path.open("r+b") as file:
-            file.truncate(file.read().rfind(b"\n") + 1)
+        drop_cut_line(path)
     return path.open("a", encoding="utf-8", buffering=1)  # a line is on its way to the disk when it is whole
 
 
 def complete_rows(path: Path) -> list[Row]:
-    return whole_rows(path, "remove that line, and the response will be generated again")
+    return whole_rows(path, ADVICE)
 
 
 def _fields(message: Message) -> Row:

@@ -29,7 +29,7 @@ from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward.source import scored_response
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
-from rlhf_cli.rollout.storage import Row
+from rlhf_cli.rollout.storage import Row, stored_samples
 from rlhf_cli.training.plan.inference import describe_plan
 from rlhf_cli.training.rl.policy_limit import measure_responses
 from rlhf_cli.training.rl.responses import (
@@ -38,7 +38,6 @@ from rlhf_cli.training.rl.responses import (
     read_questions,
     response_columns,
     responses_folder,
-    stream_samples,
     warn_of_truncation,
 )
 from rlhf_cli.training.run.automatic import show_block, start_dry_run
@@ -89,21 +88,20 @@ run = as_rank(generate)
 def join_responses(config: GenerateConfig, questions: Questions, folder: Path, run_dir: Path) -> dict[str, float]:
     """All responses in the order of the prompts as one file, which appears when it is complete. Returns the metrics."""
     per_prompt = config.generate.samples_per_prompt
-    total = len(questions.prompts) * per_prompt
+    samples = stored_samples(folder, questions.prompts, per_prompt)
+    total = len(samples)
     sums = Counter[str]()
-    episodes = []
     benchmarks = prompt_benchmarks(questions.prompts, questions.info)
 
     def rows() -> Iterator[Row]:
-        for number, sample in enumerate(stream_samples(folder, questions.prompts, per_prompt)):
+        for number, sample in enumerate(samples):
             sums.update(tokens=sample.num_sampled, ended=int(sample.is_finished))
-            if sample.episode is not None:
-                episodes.append(sample)
             text = scored_response(sample, questions.format)
             row = response_columns(text, sample, str(config.model.path), number % per_prompt)
             yield from with_kept_images([with_benchmark(row, benchmarks[number // per_prompt])], run_dir)
 
     write_rows(run_dir / OUTPUT, rows())
+    episodes = samples if config.environment.is_enabled else ()
     warn_of_unshared_tasks(episodes)
     return {
         "prompts": len(questions.prompts),

@@ -141,7 +141,7 @@ def test_stored_scores_rank_a_truncated_response_below_those_of_other_policies(m
     """`rlhf annotate` subtracts them."""
     config, candidates = scored(("a", 3, [5, 5, 5, 1]), ("b", 0, [0.5, 0.5, 0.5, 1]))
     monkeypatch.setattr("rlhf_cli.stages.evaluate.results.response_columns", lambda *_, score, by_source: score)
-    assert to_rows(config, candidates) == pytest.approx([0.4, 0.5] * 3 + [1, 1])
+    assert list(to_rows(config, candidates)) == pytest.approx([0.4, 0.5] * 3 + [1, 1])
 
 
 def test_a_third_policy_does_not_lower_the_stored_score_of_a_crash(monkeypatch):
@@ -156,7 +156,7 @@ def test_a_third_policy_does_not_lower_the_stored_score_of_a_crash(monkeypatch):
         record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
     apply_floor([candidate.evaluation for candidate in candidates])
     monkeypatch.setattr("rlhf_cli.stages.evaluate.results.response_columns", lambda *_, score: score)
-    assert to_rows(config, candidates) == [0, 1, -50, 1, 1, 1]
+    assert list(to_rows(config, candidates)) == [0, 1, -50, 1, 1, 1]
 
 
 def test_unscored_responses_that_could_decide_leave_neither_a_gain_nor_a_win_rate():

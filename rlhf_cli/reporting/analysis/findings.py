@@ -109,9 +109,9 @@ def compare_policies(policies: Sequence[tuple[str, Sequence[StoredResponse]]]) -
     (baseline, all_before), *others = policies
     analyses = []
     for name, all_after in others:
-        stride = math.ceil(sampling.cost([*all_before, *all_after]))
-        before = all_before[::stride]
-        after = all_after[::stride]
+        stride = math.ceil(sampling.cost(chain(all_before, all_after)))
+        before = list(all_before[::stride])
+        after = list(all_after[::stride])
         changed = _changed(before, after, None, len(others))
         analyses.append(Analysis(baseline, name, len(before) + len(after), None, [], changed))
     return analyses

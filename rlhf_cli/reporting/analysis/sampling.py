@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
@@ -19,7 +19,7 @@ MAX_END_RESPONSES = 512
 ByIteration = dict[int, list[StoredResponse]]
 
 
-def cost(responses: Sequence[StoredResponse]) -> float:
+def cost(responses: Iterable[StoredResponse]) -> float:
     """The fraction of the limits that these responses use."""
     sizes = (len(response.text.encode("utf-8", "replace")) for response in responses)
     return sum(max(size / MAX_BYTES, 1 / MAX_RESPONSES) for size in sizes)

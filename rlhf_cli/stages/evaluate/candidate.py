@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
 
+from rlhf_cli.common.lazy_map import LazyMap
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.reward.shaping import Scores
@@ -22,7 +25,7 @@ class Candidate:
     Attributes:
         questions: The prompts that all policies have.
         folder: Where its responses are stored.
-        texts: The responses as reward sources see them.
+        samples, texts: The responses, and how reward sources see them. Every pass reads them from disk.
         kl: log(policy / first) of each response, (N, K); None if the two do not read the same tokens.
         scores, evaluation: Of its N x K responses, as a run's evaluation records them; None without reward sources.
         judged: 1 where the judge prefers it to the first policy, 0 where it does not, and ½ for a tie; (N,).
@@ -32,8 +35,8 @@ class Candidate:
     model: ReadModelConfig
     questions: Questions
     folder: Path = Path()
-    samples: list[Sample] = field(default_factory=list)
-    texts: list[ScoredText] = field(default_factory=list)
+    samples: Sequence[Sample] = ()
+    texts: Sequence[ScoredText] = ()
     kl: np.ndarray | None = None
     scores: Scores | None = None
     evaluation: Evaluation | None = None
@@ -46,9 +49,23 @@ class Candidate:
         """As in evaluate.policies."""
         return str(self.model.path)
 
-    def set_samples(self, samples: list[Sample]) -> None:
+    def set_samples(self, samples: Sequence[Sample]) -> None:
         self.samples = samples
-        self.texts = [scored_response(sample, self.questions.format) for sample in samples]
+        self.texts = LazyMap(partial(scored_response, format=self.questions.format), samples)
+
+    @cached_property
+    def sizes(self) -> np.ndarray:
+        """For each response, (N x K,): `num_sampled`, `is_finished`, and the tokens of its `longest` sequence."""
+
+        def sizes_of(sample: Sample) -> tuple[int, bool, int]:
+            longest = max(len(part.prompt_ids) + len(part.response_ids) for part in sample.sequences)
+            return sample.num_sampled, sample.is_finished, longest
+
+        return np.fromiter(map(sizes_of, self.samples), [("num_sampled", int), ("is_finished", bool), ("longest", int)])
+
+    @property
+    def longest_sequence(self) -> int:
+        return int(self.sizes["longest"].max())
 
     def values(self, measure: str) -> np.ndarray:
         """Return a measure of its evaluation, (N, K)."""

@@ -39,12 +39,14 @@ def grade_responses(
     return grades
 
 
-def with_grades(rows: Sequence[Row], grades: Sequence[Grade], first: Candidate) -> Iterator[Row]:
+def with_grades(rows: Iterable[Row], grades: Sequence[Grade], candidates: Sequence[Candidate]) -> Iterator[Row]:
     """Add the grades to the rows of responses.jsonl. Without any, add the benchmarks for a later `rlhf score`."""
     if grades:
         return map(with_grade, rows, grades)
+    first = candidates[0]
     benchmarks = prompt_benchmarks(first.questions.prompts, first.questions.info)
-    return (with_benchmark(row, benchmarks[index * len(benchmarks) // len(rows)]) for index, row in enumerate(rows))
+    per_prompt = len(candidates) * len(first.samples) // len(benchmarks)
+    return (with_benchmark(row, benchmarks[index // per_prompt]) for index, row in enumerate(rows))
 
 
 def add_accuracy(evaluation: dict[str, Any], grades: Iterable[Grade], ks: Sequence[int]) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from rlhf_cli.common.lazy_map import LazyMap
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.metrics import episode_metrics
@@ -103,17 +104,16 @@ def metrics_of(
             add(f"{ACCURACY}/{name}", [ranking_accuracy(own[known], -total[known]) for own, total, known in by_prompt])
     if candidate.kl is not None:
         add("kl", candidate.kl)
-    add("length", [sample.num_sampled for sample in samples])
-    add("ended", [sample.is_finished for sample in samples])
+    add("length", candidate.sizes["num_sampled"])
+    add("ended", candidate.sizes["is_finished"])
     first_samples = samples[:: settings.samples_per_prompt]
-    metrics["distinct_2"] = distinct_n([sample.text_ids.tolist() for sample in first_samples], 2)
-    return metrics | episode_metrics(samples)
+    metrics["distinct_2"] = distinct_n([sample.text_ids for sample in first_samples], 2)
+    return metrics | episode_metrics(samples if config.environment.is_enabled else ())
 
 
-def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dict[str, Any]]:
-    """Return responses.jsonl: the policies' responses side by side, with the columns of `rlhf score`."""
+def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> Iterator[dict[str, Any]]:
+    """Yield the rows of responses.jsonl: the policies' responses side by side, with the columns of `rlhf score`."""
     values = [each.evaluation["values"][score_measure(config)] for each in candidates if each.evaluation]
-    rows = []
     for number in range(len(candidates[0].samples)):
         prompt, sample = divmod(number, config.evaluate.samples_per_prompt)
         for index, candidate in enumerate(candidates):
@@ -126,8 +126,7 @@ def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dic
             if candidate.judged is not None and sample == 0:
                 scores[JUDGE] = nan_to_none(candidate.judged[prompt])
             text = candidate.texts[number]
-            rows.append(response_columns(text, candidate.samples[number], candidate.name, sample, **scores))
-    return rows
+            yield response_columns(text, candidate.samples[number], candidate.name, sample, **scores)
 
 
 def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Candidate], config: EvaluateConfig) -> None:
@@ -147,7 +146,7 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
         display.say(f"position bias of the judge: {position['sentence']}")
     if raters := evaluation.get(RATERS):
         display.say(describe_agreement(raters))
-    responses = [[candidate.texts[i * per_prompt] for candidate in candidates] for i in range(count)]
+    responses = LazyMap(lambda i: [candidate.texts[i * per_prompt] for candidate in candidates], range(count))
     alike = [len({text.transcript for text in texts}) == 1 for texts in responses]
     for i in sorted(range(count), key=alike.__getitem__)[:SHOWN_PROMPTS]:
         display.say(f"\n{prompt_end(' '.join(responses[i][0].shown_prompt.split()), SHOWN_CHARS)}")

@@ -23,6 +23,7 @@ import numpy as np
 import torch
 
 from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.common.lazy_map import LazyMap
 from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.kept_images import with_kept_images
@@ -31,6 +32,7 @@ from rlhf_cli.data.render.templates import describe as describe_template
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.environment.dry_run import try_episode
+from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.models.policy import open_processor
@@ -62,6 +64,7 @@ from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.rollout.storage import stored_samples
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.grades import add_accuracy, grade_responses, with_grades
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
@@ -70,13 +73,12 @@ from rlhf_cli.store.policies import with_checkpoints
 from rlhf_cli.training.plan.inference import describe_plan
 from rlhf_cli.training.plan.reward_models import describe_memory
 from rlhf_cli.training.rl.evaluation.record import apply_floor, evaluation_of
-from rlhf_cli.training.rl.forward import ResponseBatch, measure_tokens, predict_tokens
+from rlhf_cli.training.rl.forward import response_logprobs
 from rlhf_cli.training.rl.policy_limit import measure_responses
 from rlhf_cli.training.rl.responses import (
     Questions,
     generate_responses,
     read_questions,
-    read_samples,
     responses_folder,
     warn_of_truncation,
 )
@@ -124,8 +126,8 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     grades = from_main(lambda: grade_responses(config, candidates, sources))
     add_accuracy(evaluation, grades, config.evaluate.pass_at_k)
     if run.display is not None:  # on rank 0
-        rows = with_grades(to_rows(config, candidates), grades, candidates[0])
-        write_rows(run_dir / RESPONSES, with_kept_images(rows, run_dir))
+        rows = with_grades(to_rows(config, candidates), grades, candidates)
+        write_rows(run_dir / RESPONSES, (with_kept_images([row], run_dir)[0] for row in rows))
         write_json(run_dir / OUTPUT, evaluation)
         run.display.stop()
         show(run.display, evaluation, candidates, config)
@@ -268,9 +270,10 @@ def generate_all(
         candidate.folder = from_main(partial(responses_folder, run, as_named, questions, alone=False))
         with kept_with(candidate.folder):
             generate_responses(run, policy, questions, own_sampling, candidate.folder)
-        candidate.set_samples(read_samples(candidate.folder, questions.prompts, per_prompt))
-        warn_of_truncation(run, candidate.name, questions, fmean(not s.is_finished for s in candidate.samples))
-        if candidate in compared and longest_sequence(candidate) > context:  # the first policy cannot read it
+        candidate.set_samples(stored_samples(candidate.folder, questions.prompts, per_prompt))
+        warn_of_unshared_tasks(candidate.samples if config.environment.is_enabled else ())
+        warn_of_truncation(run, candidate.name, questions, fmean(~candidate.sizes["is_finished"]))
+        if candidate in compared and candidate.longest_sequence > context:  # the first policy cannot read it
             compared.remove(candidate)
         if candidate in compared:
             own[candidate.name] = logprobs(run, config, policy, candidate, candidate)
@@ -278,10 +281,6 @@ def generate_all(
             other.kl = own[other.name] - logprobs(run, config, policy, first, other)
             first.kl = np.zeros_like(other.kl)
         policy.release()
-
-
-def longest_sequence(candidate: Candidate) -> int:
-    return max(len(part.prompt_ids) + len(part.response_ids) for each in candidate.samples for part in each.sequences)
 
 
 def reads_alike(candidate: Candidate, first: Candidate) -> bool:
@@ -300,14 +299,10 @@ def logprobs(
     def measure() -> list[float]:
         run.phase(f"log-probabilities of the responses of {candidate.name}")
         with policy.reader() as model:
-
-            def of_tokens(batch: ResponseBatch) -> torch.Tensor:
-                return predict_tokens(model, batch, config.generation.temperature).logprobs
-
             pad_id = policy.tokenizer.pad_token_id or 0
-            size = max(1, min(READ_AT_ONCE, READ_TOKENS // longest_sequence(candidate)))
-            per_token = measure_tokens(of_tokens, candidate.samples, pad_id, size, run.ranks)
-        return per_token.double().sum(1).tolist()
+            size = max(1, min(READ_AT_ONCE, READ_TOKENS // candidate.longest_sequence))
+            temperature = config.generation.temperature
+            return response_logprobs(model, candidate.samples, temperature, pad_id, size, run.ranks).tolist()
 
     return np.array(once(run, ["logprobs", reader.folder.name, candidate.folder.name], measure)).reshape(-1, per_prompt)
 
@@ -356,7 +351,7 @@ def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[
     plan = config.scoring
     values = {name: torch.from_numpy(np.array(column, np.float64)) for name, column in by_source.items()}
     moments = first.scores.moments if first.scores else NO_MOMENTS
-    candidate.scores = shape(plan, values, [Response.of(sample) for sample in candidate.samples], moments, True)
+    candidate.scores = shape(plan, values, LazyMap(Response.of, candidate.samples), moments, True)
     candidate.evaluation = evaluation_of(0, candidate.scores, plan.penalizes_length)
     for name, column in by_source.items():  # a single source is shown as it is, also for a crash
         candidate.evaluation["values"][f"reward/{name}"] = column

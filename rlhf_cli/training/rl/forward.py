@@ -272,6 +272,21 @@ def measure_tokens(
     return gather_tokens(((batch, measure(batch)) for batch in batches), samples, ranks)
 
 
+@torch.no_grad()
+def response_logprobs(
+    call: Callable[..., Any], samples: Sequence[Sample], temperature: float, pad_id: int, batch_size: int, ranks: Ranks
+) -> Tensor:
+    """The log-probability of each response, (R,) fp64 on the CPU, without an (R, T) tensor. All ranks call it."""
+    width = max(sample.num_sampled for sample in samples)  # so that a sum's rounding does not depend on its batch
+    sums = torch.zeros(len(samples), dtype=torch.float64)
+    for batch in response_batches(samples, range(len(samples)), pad_id, batch_size, ranks):
+        rows, lines = batch.response_rows.unique(return_inverse=True)
+        per_token = torch.zeros(len(rows), width)
+        per_token[lines, batch.response_columns] = predict_tokens(call, batch, temperature).logprobs.float().cpu()
+        sums[rows] += per_token.double().sum(1)
+    return sum_over_batches(sums.to(ranks.device), ranks).cpu()
+
+
 def gather_tokens(results: Iterable[tuple[ResponseBatch, Tensor]], samples: Sequence[Sample], ranks: Ranks) -> Tensor:
     """Combine the per-target values (N,) of every rank's micro-batches into (R, T) fp32 on the CPU."""
     per_token = torch.zeros(len(samples), max(sample.num_sampled for sample in samples))

@@ -25,8 +25,9 @@ from rlhf_cli.options.automatic.rule import ChosenValues, Phase
 from rlhf_cli.options.schema.options import AutoLength
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.rollout.storage import stored_samples
 from rlhf_cli.training.plan.inference import WritingStageConfig, holds_sequence
-from rlhf_cli.training.rl.responses import Questions, generate_responses, read_samples
+from rlhf_cli.training.rl.responses import Questions, generate_responses
 from rlhf_cli.training.run.automatic import context_of
 from rlhf_cli.training.run.model.response_limit import can_reason, note_short_limit, trial_facts
 from rlhf_cli.training.run.partial import input_digest
@@ -88,7 +89,7 @@ def _try(
     prompts = select_prompts(questions.prompts, rows)
     trial = replace(sampling, max_new_tokens=limit)
     generate_responses(run, policy, questions._replace(prompts=prompts), trial, folder, 1)
-    samples = read_samples(folder, prompts, 1)
+    samples = list(stored_samples(folder, prompts, 1))
     barrier()
     if run.ranks.is_main:
         shutil.rmtree(folder)

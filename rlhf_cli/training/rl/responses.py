@@ -23,7 +23,6 @@ from rlhf_cli.distributed.ranks import broadcast_object, gather_objects, long_wo
 from rlhf_cli.environment.agent.starts import LIMIT_IN_FILE_ORDER, check_in_file_order, start_failure
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
-from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
@@ -38,13 +37,7 @@ from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.stops import kept_part
-from rlhf_cli.rollout.storage import (
-    Row,
-    open_to_append,
-    read_responses,
-    response_line,
-    sample_of,
-)
+from rlhf_cli.rollout.storage import Row, open_to_append, response_line, scan_responses
 from rlhf_cli.rollout.vllm.client import open_vllm
 from rlhf_cli.training.plan.inference import WritingStageConfig, plan_generation
 from rlhf_cli.training.rl.generation import new_workload
@@ -122,7 +115,7 @@ def generate_responses(
     folder: Path,
     count: int | None = None,
 ) -> None:
-    """Add to `folder` those of the N x K responses that it lacks; see `read_samples`. All ranks call it.
+    """Add to `folder` those of the N x K responses that it lacks; see `stored_samples`. All ranks call it.
 
     With the built-in engine, a response depends only on the policy, its prompt, its index among the responses to that
     prompt, the seed and the sampling options.
@@ -140,7 +133,7 @@ def generate_responses(
     prompts = questions.prompts
     count = count or settings.samples_per_prompt
     total = len(prompts) * count
-    known = broadcast_object(set(read_responses(folder)) if ranks.is_main else set[int]())
+    known = broadcast_object({row["sample"] for _, _, row in scan_responses(folder)} if ranks.is_main else set[int]())
     missing = [row for row in range(len(prompts)) if not known.issuperset(range(row * count, (row + 1) * count))]
     if not missing:
         return
@@ -189,7 +182,16 @@ def generate_responses(
             mine = missing[start + ranks.rank : end : ranks.world_size]
             jobs = dict(_jobs(prompts, mine, count, known, sampling.max_new_tokens))
             with closing(new_workload(episodes)) as workload:
-                run_jobs(engine, workload, jobs, rollout, policy.stop, on_sample=on_sample, should_stop=should_stop)
+                run_jobs(
+                    engine,
+                    workload,
+                    jobs,
+                    rollout,
+                    policy.stop,
+                    on_sample=on_sample,
+                    should_stop=should_stop,
+                    keeps_samples=False,
+                )
             check_in_file_order(ChainMap(*gather_objects(failures)), len(prompts), count)
             while unwritten:
                 file.write(unwritten.pop())
@@ -217,19 +219,6 @@ def _jobs(
             if (number := row * count + sample) not in known:
                 # The request's number does not depend on K, so raising K keeps the first responses.
                 yield number, Job(prompt, request_for(prompt, row << 32 | sample, max_new_tokens))
-
-
-def stream_samples(folder: Path, prompts: Sequence[Prompt], per_prompt: int) -> Iterator[Sample]:
-    """As `read_samples`, with one prompt in memory at a time."""
-    rows = read_responses(folder)
-    return (sample_of(prompts[i // per_prompt], rows.pop(i)) for i in range(len(prompts) * per_prompt))
-
-
-def read_samples(folder: Path, prompts: Sequence[Prompt], per_prompt: int) -> list[Sample]:
-    """The N x K samples in `folder`, in order."""
-    samples = list(stream_samples(folder, prompts, per_prompt))
-    warn_of_unshared_tasks(samples)
-    return samples
 
 
 def response_columns(text: ScoredText, sample: Sample, policy: str, number: int, **scores: Any) -> Row:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.lazy_map import LazyMap
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.sample import Sample
@@ -121,12 +122,12 @@ def report_findings(run: Run[RlConfig], delivered: int, num_iterations: int) -> 
 def show_changes(run: Run[Any], policies: Mapping[str, Sequence[Sample]]) -> None:
     """Store and print how the responses of each later policy differ from those of the first. Rank 0 only."""
 
+    def stored(sample: Sample) -> StoredResponse:
+        return StoredResponse(sample.text, prompt=sample.prompt.source + sample.prompt.text, ending=sample.ending)
+
     def analyze() -> list[Analysis]:
         names = short_names([Path(policy) for policy in policies])
-        responses = [
-            [StoredResponse(s.text, prompt=s.prompt.source + s.prompt.text, ending=s.ending) for s in samples]
-            for samples in policies.values()
-        ]
+        responses = [LazyMap(stored, samples) for samples in policies.values()]
         return compare_policies(list(zip(names, responses, strict=True)))
 
     for analysis in record_findings(run.run_dir, analyze):
