@@ -107,8 +107,6 @@ def check_request(
     _check_custom_functions(problems, config, options)
     with reading(Path(path).expanduser() for path in config.frozen_policies.values() if path):  # converted in turn
         _check_frozen_policies(problems, config, weights_needed)
-    if isinstance(config, schema.ScoreConfig):
-        problems += check_verifier(config.score, config.reward.sources, "score")
     if isinstance(config, schema.EvaluateConfig):  # a started one keeps its responses if it gets a verifier
         problems += check_verifier(config.evaluate, config.reward.sources, "evaluate")
     if isinstance(config, schema.MergeLoraConfig):
@@ -133,6 +131,8 @@ def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> P
     python = generation.vllm.python_path if generation and generation.engine == "vllm" else None
     if python and (why := why_other_release(python, allows_newer=True)):
         problems.add("generation.engine", f"is vllm, but {why}")
+    if isinstance(config, schema.ScoreConfig):
+        problems += check_verifier(config.score, config.reward.sources, "score")
     if isinstance(config, schema.EvaluateConfig):
         limit = known_length(config.generation.max_new_tokens, MAX_RESPONSE_LENGTH)
         if config.reward.overlong_tokens > limit:

@@ -246,8 +246,6 @@ score | reward.sources=[{path: sft}, {path: tuned}, {path: odd}, {path: mood}, {
 score | reward.sources=[{path: lora}] | reward.normalize=true | score.passes_above=0.9
     reward.normalize: lora has no stored score mean and std; `rlhf rm` stores them
     score.passes_above: is only used with score.pass_at_k or a source's verifier=true; set that, or leave it at 0.5
-score | reward.sources=[{type: rouge}, {type: rouge, name: layout}] | score.pass_at_k=[1]
-    score.pass_at_k: needs a source that decides whether a response is correct
 generate | model.path=rm | generation.max_new_tokens=2000 | generate.samples_per_prompt=0 | data.eval_path=p.jsonl
     generate.samples_per_prompt: got 0; allowed: integer >= 1
     data.eval_path: is not an option of `rlhf generate`
