@@ -1,0 +1,1 @@
+"""The parts of scaling.py. Start at cases.py."""
