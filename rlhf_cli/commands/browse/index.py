@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -18,8 +18,8 @@ from rlhf_cli.errors import ConfigError, Problem, RunFailed, visible
 from rlhf_cli.reporting.analysis.stored import (
     StoredResponse,
     evaluation_files,
-    read_responses,
     response_of,
+    stream_responses,
     training_files,
 )
 
@@ -168,25 +168,25 @@ class Index:
     def _read_file(self, split: str, iteration: int, path: Path) -> int:
         """Add a file to the index, and return the bytes read."""
         name = path.relative_to(self.run_dir)
-        version = _version(path)
+        file = IndexedFile(_version(path), range(self._next_id, self._next_id))
+        corrupt_lines: list[int] = []
         try:
             num_bytes = path.stat().st_size
-            responses, corrupt_lines = read_responses(path)
+            with self._writing():
+                self._insert(split, iteration, file, stream_responses(path, corrupt_lines.append))
         except OSError as error:
             self.files[split][iteration] = IndexedFile(problem=f"{name} cannot be read ({error.strerror})")
             return 0
-        file = IndexedFile(version, range(self._next_id, self._next_id + len(responses)))
         if corrupt_lines:
             file.problem = f"{name}: corrupt lines skipped: {len(corrupt_lines)}, first line {corrupt_lines[0]}"
-        with self._writing():
-            self._insert(split, iteration, file, responses)
         self._next_id = file.ids.stop
         self.files[split][iteration] = file
         return num_bytes
 
-    def _insert(self, split: str, iteration: int, file: IndexedFile, responses: Sequence[StoredResponse]) -> None:
+    def _insert(self, split: str, iteration: int, file: IndexedFile, responses: Iterable[StoredResponse]) -> None:
         groups: dict[tuple[int, str], list[int]] = {}
-        for id, response in zip(file.ids, responses, strict=True):
+        for id, response in enumerate(responses, start=file.ids.start):
+            file.ids = range(file.ids.start, id + 1)
             prompt = prompt_parts(response)
             key = _prompt_key(response, prompt)
             group = groups.setdefault((response.group, key), [])

@@ -10,6 +10,7 @@ from rlhf_cli.commands.browse.charts import make_charts
 from rlhf_cli.commands.browse.index import Index, Totals
 from rlhf_cli.commands.browse.view import View, read_view
 from rlhf_cli.errors import ConfigError
+from tests.support.memory import peak_bytes
 from tests.support.stored_runs import row, write_evaluation, write_iteration
 
 
@@ -170,3 +171,9 @@ def test_the_work_of_a_query_grows_linearly(index, tmp_path):
 
     small = num_instructions([1])
     assert num_instructions([2, 3, 4]) < 5 * small
+
+
+def test_an_iteration_is_indexed_without_holding_its_responses(index, tmp_path):
+    write_iteration(tmp_path, 1, [{"prompt": "p", "response": f"{number:10000}"} for number in range(500)])
+    assert peak_bytes(index.update) < 500 * 10_000 / 5
+    assert index.num_responses(View().split) == 500
