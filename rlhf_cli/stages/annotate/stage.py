@@ -60,10 +60,7 @@ def open_study(
 ) -> Study:
     """Read the items from the data, or from the first judgement on, from the run. `sources` is the manifest's data."""
     if not has_judgements(run_dir):
-        material = read_items(config.data, config.annotate, say, partial(keep_image, run_dir=run_dir))
-        write_rows(run_dir / ITEMS, [item._asdict() for item in material.items])
-        write_rows(run_dir / ALL_RESPONSES, [group._asdict() for group in material.groups])
-        update_manifest(run_dir, data=material.sources)
+        store_items(config, run_dir, say)
     study = Study(run_dir, config.annotate)
     if not study.has_all_responses and (groups := recover_groups(config.data, sources, study.items)):
         write_rows(run_dir / ALL_RESPONSES, [group._asdict() for group in groups])
@@ -72,6 +69,13 @@ def open_study(
         skipped = f"{len(judgements)} judgements of {rater} are skipped, since annotate.raters lacks that name"
         notices.notify("skipped_rows", f"{skipped}; they stay in {run_dir / JUDGEMENTS}, and count if you add it")
     return study
+
+
+def store_items(config: AnnotateConfig, run_dir: Path, say: Callable[[str], None]) -> None:
+    material = read_items(config.data, config.annotate, say, partial(keep_image, run_dir=run_dir))
+    write_rows(run_dir / ITEMS, [item._asdict() for item in material.items])
+    write_rows(run_dir / ALL_RESPONSES, [group._asdict() for group in material.groups])
+    update_manifest(run_dir, data=material.sources)
 
 
 def show_page(study: Study, run_dir: Path, display: Display, process: RankProcess) -> None:

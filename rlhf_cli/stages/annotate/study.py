@@ -12,11 +12,12 @@ import json
 import math
 import os
 import random
+import sys
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from rlhf_cli.common.files import sync, whole_rows
+from rlhf_cli.common.files import sync, whole_lines, whole_rows
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import IMAGES, image_paths, with_paths, with_text
@@ -63,7 +64,9 @@ class Item(NamedTuple):
 
     @staticmethod
     def of(row: Line) -> Item:
-        return Item(row["prompt"], [ShownResponse(*values) for values in row["responses"]], row.get("columns"))
+        """A text is kept once, although it is in its group and in one or more items."""
+        responses = [ShownResponse(sys.intern(text), *others) for text, *others in row["responses"]]
+        return Item(row["prompt"], responses, row.get("columns"))
 
     @property
     def key(self) -> str:
@@ -120,7 +123,7 @@ class Study:
             return str(run_dir.absolute() / IMAGES / Path(path).name)
 
         self.items = [Item.of(row | {"prompt": with_paths(row["prompt"], own_copy)}) for row in rows]
-        groups = [Item.of(row) for row in whole_rows(run_dir / ALL_RESPONSES, "restore it")]
+        groups = [Item.of(row) for _, row in whole_lines(run_dir / ALL_RESPONSES, "restore it")]
         self.has_all_responses = bool(groups)
         self.groups = groups or self.items
         self.images = {image.digest: image for item in self.items for image in item.images}
@@ -128,7 +131,10 @@ class Study:
             raise CheckpointError(f"{missing[0]} is missing, and an item in {ITEMS} shows it; restore it")
         # What a page that was opened before a change of items or questions must not answer.
         asked = [rows, settings.mode, self.scales, settings.seed]
-        self.digest = hashlib.sha256(json.dumps(asked).encode()).hexdigest()[:16]
+        digest = hashlib.sha256()
+        for piece in json.JSONEncoder().iterencode(asked):
+            digest.update(piece.encode())
+        self.digest = digest.hexdigest()[:16]
         self.plans = plan(len(self.items), settings)
         self.common = set.intersection(*({item for item, _ in showings} for showings in self.plans.values()))
         self.judgements: dict[str, dict[Showing, Line]] = {}
