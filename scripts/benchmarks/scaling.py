@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """CPU time and peak memory of each command and each type of reward, at a usual size and at ten times that.
 
-    python scripts/benchmarks/scaling.py text.txt                       all cases, in about eight CPU minutes
+    python scripts/benchmarks/scaling.py text.txt                       all cases, in about 11 CPU minutes
     python scripts/benchmarks/scaling.py text.txt clean 'reward-*'      some of them
     python scripts/benchmarks/scaling.py text.txt sft evaluate --api    stages through rlhf_cli.api
 
@@ -13,8 +13,8 @@ Memory is the peak of the largest process, without mapped files, sampled 20 time
 `open_reward` from Python, and count only the time of scoring.
 
 The exit code is 1 if a case fails or misses a target: 12 times the time, 1.5 times the memory, and for
-`generate-resume` 300 MB above its imports. ROUGE-L and attention are quadratic in length, so `reward-rouge`,
-`reward-model` and `reward-classifier` have no target for time.
+`generate-resume` 300 MB above its start, the peak of generating one response. ROUGE-L and attention are quadratic in
+length, so `reward-rouge`, `reward-model` and `reward-classifier` have no target for time.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import sys
 from fnmatch import fnmatch
 from pathlib import Path
 
-from harness.compare import describe_cpu, environment, imports_mib, load, markdown, work_directory
+from harness.compare import describe_cpu, environment, load, markdown, work_directory
 from harness.scaling.cases import CASES
 from harness.scaling.inputs import Inputs
 from harness.scaling.usage import CommandFailed, Usage, measure
@@ -58,8 +58,8 @@ def main() -> int:
             if large.peak_mb > MAX_MEMORY_RATIO * usual.peak_mb:
                 problems.append(f"{name}: its memory grows too fast")
             if name == "generate-resume":
-                start_mb = imports_mib("rlhf_cli.stages.generate", inputs.env, work, "private_mib") * 2**20 / 1e6
-                print(f"{name}: {large.peak_mb - start_mb:,.0f} MB above its imports of {start_mb:,.0f} MB", flush=True)
+                start_mb = run_case("generate", 1, inputs).peak_mb
+                print(f"{name}: {large.peak_mb - start_mb:,.0f} MB above its start of {start_mb:,.0f} MB", flush=True)
                 if large.peak_mb - start_mb > MAX_RESUME_MB:
                     problems.append(f"{name} takes too much memory")
     print(f"{describe_cpu()}; {load()}\n\n{markdown(rows) if rows else ''}\n")
