@@ -26,7 +26,7 @@ PERMITTED = {
     "rlhf_cli/reward/code/sandboxed/": "_obj _testMethodName sys.modules",
     "rlhf_cli/common/user_code/": "sys.modules _current_frames",
     "rlhf_cli/launch/exiting.py": "_run_exitfuncs",
-    "rlhf_cli/launch/worker.py": "sys.modules",
+    "rlhf_cli/common/hidden_package.py": "sys.modules",
     # Our own, which another file defines.
     "rlhf_cli/api/": "_composed",
     "rlhf_cli/options/schema/": "_assignments _is_frozen",
