@@ -206,10 +206,7 @@ PPO_BATCH = AutomaticRule(
     "rollout_batch",
     PpoConfig,
     Phase.DATA,
-    {
-        ROLLOUT_BATCH: f"128, but for a model of at least {defaults.LARGE_MODEL_BILLIONS}B parameters without a judge,"
-        " the largest of 1024, 512 and 256 that the training prompts fill"
-    },
+    {ROLLOUT_BATCH: f"128, or up to 1024 from {defaults.LARGE_MODEL_BILLIONS}B parameters"},
     reads=(ROLLOUT_BATCH, NUM_PARAMETERS, HAS_JUDGE, NUM_ROWS, GROUP_SIZE),
     choose=choose_rollout_batch,
 )
