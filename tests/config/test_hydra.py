@@ -242,9 +242,9 @@ def test_one_file_serves_several_stages(project):
 @pytest.mark.parametrize(
     ("text", "key"),
     [
-        ("train: {epochs: 2}", "train.epochs"),
+        ("train: {global_batch_size: 2}", "train.global_batch_size"),
         ("raft: {kl_coef: 2}\nstages: {sft: {}, ppo: {}}", "raft.kl_coef"),
-        ("stages: {sft: {}, ppo: {train: {epochs: 2}}}", "train.epochs"),
+        ("stages: {sft: {}, ppo: {train: {global_batch_size: 2}}}", "train.global_batch_size"),
     ],
 )
 def test_only_options_of_a_listed_stage_are_skipped(project, text, key):

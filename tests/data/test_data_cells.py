@@ -15,7 +15,7 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import PromptDataConfig, RewardConfig, SourceConfig, build
 from rlhf_cli.reward.columns import reference_text
 from rlhf_cli.reward.rewards import open_rewards
-from rlhf_cli.stages.score.rows import scorable_rows, score_line
+from rlhf_cli.stages.score.rows import located_rows, scorable_rows, score_line
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.notices import record_notices
 from tests.support.tables import write_table
@@ -52,7 +52,7 @@ def score(path, function, reference="reference", **options):
     lines = record_notices()
     data = SourceConfig(path=write_table(path, TABLE), **options)
     sources = open_sources(data, data.path)
-    texts = [text for _, (text,) in scorable_rows(data, sources)]
+    texts = [text for _, _, (text,) in located_rows(data, sources)]
     rewards.expect_data([source.as_info() for source in sources])
     return rewards.score(texts).score.tolist(), " ".join(lines)
 

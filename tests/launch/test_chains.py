@@ -333,6 +333,7 @@ def test_runs_of_a_release_are_outdated_only_after_a_change(release, tmp_path, m
 
 
 @pytest.mark.parametrize(("first", "second"), [("org/a", "org/b"), ("org/a", "base"), ("base", "org/b")])
+@pytest.mark.usefixtures("any_hub_name")
 def test_a_variable_that_names_another_model_is_a_change(rlhf, monkeypatch, first, second):
     monkeypatch.setenv("MODEL", first)
     rlhf("sft", "model.path=${oc.env:MODEL}")
@@ -357,6 +358,7 @@ def function_source(options):
         ("ppo", "reward.sources[0].kwargs.max_tokens", function_source("function: f, kwargs: {max_tokens: 'VALUE'}")),
     ],
 )
+@pytest.mark.usefixtures("any_hub_name")
 def test_another_value_of_a_variable_is_like_an_edit(rlhf, monkeypatch, name, key, option, is_finished):
     start = [name] if key == "model.path" else [name, "model.path=base"]
     command = [*start, option.replace("VALUE", "${oc.env:CHOICE}")]

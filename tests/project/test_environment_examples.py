@@ -9,7 +9,6 @@ from importlib.util import find_spec
 
 import pytest
 
-from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward import open_reward
@@ -49,7 +48,7 @@ def test_rewards_are_those_of_reasoning_gym(tmp_path, monkeypatch):
 
     scorer = open_reward(EXAMPLES / "gym_tasks.py", type="function", function="reward")
     data = SourceConfig(path=str(write_rows(tmp_path / "responses.jsonl", rows)))
-    texts = [text for _, (text,) in scorable_rows(data, open_sources(data, data.path))]
+    texts = [text for _, (text,) in scorable_rows(data)]
     assert scorer.rewards.score(texts).total.tolist() == expected
     with pytest.raises(RunFailed, match="problem 0 of chain_sum"):
         scorer.score(["Another question."], ["4"], {"task": ["chain_sum"], "index": [0]})

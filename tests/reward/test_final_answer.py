@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from rlhf_cli.data.prepare.prompts import prepare_prompts
-from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.render.tokenize import make_encoder
 from rlhf_cli.data.sample import Response, Sample
@@ -75,7 +74,7 @@ def generated(folder, row, jinja, responses):
 
 def through_a_file(folder, rows):
     data = SourceConfig(path=str(write_rows(folder / "responses.jsonl", rows)))
-    return [text for _, (text,) in scorable_rows(data, open_sources(data, data.path))]
+    return [text for _, (text,) in scorable_rows(data)]
 
 
 def scores(source, folder, samples, format):

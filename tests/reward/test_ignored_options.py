@@ -154,7 +154,7 @@ def test_every_option_is_read_by_a_source_or_logged(kind, tmp_path):
     config = build(RewardConfig, {"sources": [{"type": kind, **options.get(kind, {})}]})
     names = {field.name for field in fields(RewardSourceConfig)}
     warned = {name for name in names if list(ignored_options(config.sources, [{name: "any value"}]))}
-    read = {"held_out_only"}  # by the training loop, for every type
+    read = {"held_out_only", "verifier"}  # by the stages, for every type
     if kind in ("http", "judge"):
         read.add("dry_run_request")  # by the dry run
 

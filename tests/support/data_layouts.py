@@ -5,7 +5,6 @@ import json
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
-from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.options.schema import (
     ComparisonDataConfig,
@@ -167,7 +166,7 @@ def tokens(stage, path):
     keys = {"path": str(path), "cache_dir": str(path.parent / "cache")}
     if stage == "score":
         data = SourceConfig(path=str(path))
-        rows = scorable_rows(data, open_sources(data, data.path))
+        rows = scorable_rows(data)
         return [(text.plain_prompt, text.transcript) for _, texts in rows for text in texts]
     if stage == "prompts":
         prompts = prepare_prompts(PromptDataConfig(**keys), TOKENIZER, TEMPLATE, str).train

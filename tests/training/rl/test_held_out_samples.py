@@ -23,7 +23,9 @@ def run_dir(tmp_path_factory, run_on_ranks):
     for name, count in PROBLEMS.items():
         lines = [json.dumps({"prompt": f"the {name} {number}"}) for number in range(count)]
         (root / f"{name}.jsonl").write_text("\n".join(lines))
-    even = function(root / "even.py", "float(sum(response.encode()) % 2 == 0)").replace("}", ", name: even, verifier: true}")
+    even = function(root / "even.py", "float(sum(response.encode()) % 2 == 0)").replace(
+        "}", ", name: even, verifier: true}"
+    )
     form = function(root / "form.py", "1.0").replace("}", ", name: form}")
     words = [f"reward.sources=[{even}, {form}]", f"data.eval_path=[{root}/easy.jsonl,{root}/hard.jsonl]"]
     words += ["data.validation_split_percentage=0", f"eval.samples_per_prompt={SAMPLES}"]

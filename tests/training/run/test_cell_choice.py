@@ -15,7 +15,7 @@ from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.runs.directory import acquire
 from rlhf_cli.runs.manifest import begin
 from rlhf_cli.runs.stored_run import StoredRun
-from rlhf_cli.stages.score.rows import scorable_rows
+from rlhf_cli.stages.score.rows import located_rows
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from tests.support.rl_cases import Runs
@@ -61,7 +61,7 @@ def resume(config):
     acquire(StoredRun.open(Path("run")), values, is_new=False).close()
     begin(Path("run"), values, 1)
     sources = open_sources(config.data, config.data.path)
-    list(scorable_rows(config.data, sources))
+    list(located_rows(config.data, sources))
     run = SimpleNamespace(config=config, run_dir=Path("run"))
     require_cell_types(run, [source.as_info() for source in sources], open_rewards(config.reward, None).sources)
 
