@@ -136,8 +136,8 @@ def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> P
     if isinstance(config, schema.EvaluateConfig):
         limit = known_length(config.generation.max_new_tokens, MAX_RESPONSE_LENGTH)
         if config.reward.overlong_tokens > limit:
-            problem = f"{config.reward.overlong_tokens} is more than {RESPONSE} = {limit}"
-            problems.add("reward.overlong_tokens", f"{problem}, so every response would be penalized; raise that limit")
+            excess = f"{config.reward.overlong_tokens} is more than {RESPONSE} = {limit}"
+            problems.add("reward.overlong_tokens", f"{excess}, so every response would be penalized; raise that limit")
     data = section_of(config, schema.DataConfig)
     if data is None or data.has_row_weights:  # the scores may be the weights
         return problems

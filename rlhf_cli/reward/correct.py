@@ -34,7 +34,7 @@ class Verifiers(NamedTuple):
         deciding = self._deciding(applies)
         if deciding and has_crashed:
             return False
-        results = []
+        results: list[bool | None] = []
         for index in deciding:
             source = self.sources[index]
             value = values[index]

@@ -46,7 +46,7 @@ def _has_any(line: Row, names: Iterable[str]) -> bool:
 def _read_until(rows: Iterable[Row], is_last: Callable[[Row], bool]) -> list[Row]:
     """Return the line that `is_last`, after the lines that were the first to have some metric."""
     seen: set[str] = set()
-    lines = []
+    lines: list[Row] = []
     for line in map(upgrade_metrics, filter(has_step, rows)):
         if is_last(line):
             return [*lines, line]

@@ -6,7 +6,6 @@ import math
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable
-from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from statistics import fmean
@@ -42,7 +41,7 @@ class ResponseIndex:
         self.sources: set[str] = set()
         self.verdicts: defaultdict[str, list[Any]] = defaultdict(list)
         self.has_scores = False
-        self._scores: defaultdict[tuple[str, str | None], array[float]] = defaultdict(partial(array, "d"))
+        self._scores: defaultdict[tuple[str, str | None], array[float]] = defaultdict(lambda: array("d"))
         self._keys: defaultdict[str, _PromptKeys] = defaultdict(_PromptKeys)
 
     def add(self, offset: int, row: Row) -> None:

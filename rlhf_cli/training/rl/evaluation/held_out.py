@@ -113,7 +113,8 @@ class HeldOutPrompts:
         selected_by = self.config.selection.measure if self.config.selection else None
         assert state.eval_baseline is not None
         signs = count_signs(responses, state.eval_baseline).by_response
-        (correct,) = verdicts_of(self.config.reward.sources, [scores]) or [None]
+        verdicts = verdicts_of(self.config.reward.sources, [scores])
+        correct = verdicts[0] if verdicts else None
         if self.passes.run.ranks.is_main:
             numbers = value_columns(self.config, evaluation, state.evaluations[0])
             columns: dict[str, Sequence[object]] = {**numbers, "signs": signs, **self._prompt_columns()}
