@@ -3,11 +3,11 @@
 #
 #   docker build -t rlhf .
 #   docker build -t rlhf --build-arg TORCH_BUILD=cu126 --build-arg VLLM_BUILD=cu129 .      drivers below 580, with vLLM
-FROM debian:bookworm-slim AS base
+FROM python:3.14-slim AS base
 
-# Triton needs the compiler and Python's headers at run time. bubblewrap is the sandbox of the code reward.
+# Triton needs the compiler at run time. bubblewrap is the sandbox of the code reward.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends bubblewrap ca-certificates g++ python3-dev python3-venv \
+    && apt-get install --yes --no-install-recommends bubblewrap g++ \
     && rm -rf /var/lib/apt/lists/*
 
 ENV LANG=C.UTF-8 PATH=/opt/rlhf/bin:$PATH PIP_NO_CACHE_DIR=1 RLHF_VLLM=/opt/vllm
@@ -18,7 +18,7 @@ FROM base AS versions
 # cu126 or cu129; empty for PyPI's build, which needs driver 580.
 ARG TORCH_BUILD=
 COPY . /opt/source
-RUN torch="$(PYTHONPATH=/opt/source python3 -m rlhf_cli.node.system "${TORCH_BUILD:-cu130}")" \
+RUN torch="$(PYTHONPATH=/opt/source python3 -m rlhf_cli.node.system "${TORCH_BUILD:-cu132}")" \
     && echo "$torch" > /opt/torch-arguments.txt \
     && sed "s/^torch==.*/${torch##* }/" /opt/source/scripts/tested-versions.txt > /opt/tested-versions.txt
 

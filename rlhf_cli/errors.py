@@ -14,7 +14,6 @@ import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeout
 from typing import NamedTuple, TypeVar
 
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_REQUEST = 0, 1, 2
@@ -199,7 +198,7 @@ def within(seconds: float, work: Callable[[], T]) -> T:
     threading.Thread(target=run, daemon=True).start()
     try:
         return result.result(seconds)
-    except FutureTimeout:  # a class of its own in Python 3.10
+    except TimeoutError:
         raise TimeoutError(f"it takes longer than {seconds:g} s") from None
 
 

@@ -3,19 +3,17 @@
 
     python scripts/lock_versions.py
 
-Run it in a new environment of Python 3.11 that has only `pip install -e '.[test,test-environments]'`, with the torch
-that is to be tested. Then run scripts/test.sh.
+Run it in a new environment that has only `pip install -e '.[test,test-environments]'`, with the torch that is to be
+tested. Then run scripts/test.sh.
 
-The first part of the file keeps its names and markers, and a pin for another Python or for a package that is not
-installed keeps its version. The second part is replaced. It applies only to Python 3.11, since other Pythons may need
-other versions.
+The first part of the file keeps its names, and the pin of a package that is not installed keeps its version. The second
+part is replaced.
 """
 
 from __future__ import annotations
 
 import argparse
 import re
-import sys
 from collections.abc import Mapping
 from importlib import metadata
 from pathlib import Path
@@ -27,7 +25,6 @@ from packaging.version import Version
 from rlhf_cli.common.files import write_text
 
 TARGET = Path(__file__).resolve().with_name("tested-versions.txt")
-PYTHON = "3.11"
 SECOND_PART = "# Everything else"  # scripts/setup.sh cuts the file here
 # Each build of torch pins its own GPU libraries.
 NOT_LOCKED = re.compile(r"rlhf-cli|pip|(pytorch-)?triton(-.+)?|nvidia-.+|cuda-.+")
@@ -42,22 +39,19 @@ def lock(previous: str, installed: Mapping[str, str]) -> str:
         if line and not line.startswith("#"):
             pin = Requirement(line)
             name = canonicalize_name(pin.name)
-            if name in versions and (pin.marker is None or pin.marker.evaluate({"python_version": PYTHON})):
+            if name in versions:
                 line = line.replace(str(pin.specifier), f"=={versions.pop(name)}", 1)
         lines.append(line)
     lines += ["", f"{SECOND_PART} in the tested environment. Generated; do not edit."]
     for name, version in sorted(versions.items()):
         if not NOT_LOCKED.fullmatch(name):
-            lines.append(f'{name}=={version}; python_version == "{PYTHON}"')
+            lines.append(f"{name}=={version}")
     return "\n".join(lines) + "\n"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.parse_args()
-    running = f"{sys.version_info.major}.{sys.version_info.minor}"
-    if running != PYTHON:
-        parser.error(f"the versions are locked for Python {PYTHON}, and this is {running}")
     # If a package is on the path twice, `version` finds the one that is imported.
     installed = {package.name: metadata.version(package.name) for package in metadata.distributions()}
     write_text(TARGET, lock(TARGET.read_text(encoding="utf-8"), installed))

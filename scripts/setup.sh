@@ -1,21 +1,14 @@
 # Sourced by the scripts that need a virtual environment with the package in it.
 
-# Debian builds its Python with profile-guided optimization, which pyenv does not; small runs mostly execute Python code.
-system_python_is_faster() {
-    ! "$1" -c 'import sys, sysconfig; sys.exit("--enable-optimizations" not in sysconfig.get_config_var("CONFIG_ARGS"))' &&
-        dpkg -s python3-venv python3-dev >/dev/null 2>&1 &&
-        /usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'
-}
-
 # activate_environment DIRECTORY [--isolated]   creates the environment if needed. Unless it is isolated, it uses a
 # torch that is installed already (in a GPU image, say) instead of a second one.
 activate_environment() {
     local python options=(--clear)
     python="$(command -v python3 || true)"
     [[ -n "$python" ]] ||
-        { echo "error: Python 3.10 or newer is needed; on Debian or Ubuntu, install python3-venv" >&2; return 2; }
-    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 10))' ||
-        { echo "error: Python 3.10 or newer is needed, $python is $("$python" -V)" >&2; return 2; }
+        { echo "error: Python 3.14 or newer is needed, and python3 was not found" >&2; return 2; }
+    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' ||
+        { echo "error: Python 3.14 or newer is needed, $python is $("$python" -V)" >&2; return 2; }
     # activate is what venv writes last: without it an earlier start was interrupted, and --clear starts again.
     if [[ ! -x "$1/bin/python" || ! -f "$1/bin/activate" ]]; then
         "$python" -c 'import ensurepip' 2>/dev/null ||
@@ -23,9 +16,6 @@ activate_environment() {
         echo "creating $1"
         if [[ "${2:-}" != --isolated ]] && "$python" -c 'import torch' 2>/dev/null; then
             options+=(--system-site-packages)
-        elif system_python_is_faster "$python"; then
-            python=/usr/bin/python3
-            echo "using $python; to use another Python, activate an environment of your own first"
         fi
         "$python" -m venv "${options[@]}" "$1" || return 1
     fi
@@ -91,7 +81,7 @@ setup_cuda() {
     activate_environment "$root/.venv-cuda" --isolated || return
     PYTHONPATH="$root" python -m rlhf_cli.node.compilers || return
     python -m pip install --quiet --disable-pip-version-check --no-compile \
-        "$(PYTHONPATH="$root" python -m rlhf_cli.node.system cu130)" || return 1
+        "$(PYTHONPATH="$root" python -m rlhf_cli.node.system cu132)" || return 1
     setup test-cuda
 }
 

@@ -51,10 +51,8 @@ run_listed() {
 
 run_with_types_and_manual() {
     local status=0 mypy_pid
-    # The manual as a site, which fails on a broken link or anchor. Its generator needs Python 3.11.
-    if python -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
-        zensical build --strict --clean
-    fi
+    # The manual as a site, which fails on a broken link or anchor.
+    zensical build --strict --clean
     # Without its cache, mypy takes over a minute of one core, so it runs beside the tests. Its report comes last.
     mypy_report="$(mktemp)"
     trap 'rm -f "$mypy_report"' EXIT

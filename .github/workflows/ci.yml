@@ -23,7 +23,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11" # the Python of scripts/tested-versions.txt
+          python-version-file: .python-version
       # .ci/run installs system packages only as root. The Slurm tests need root themselves, so they are skipped here,
       # and so are the browser tests if the runner's image has no Chromium.
       - name: Install the sandbox of the code reward
@@ -51,7 +51,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Run torch's CUDA build on the null device
         run: scripts/test.sh --cuda
         env:

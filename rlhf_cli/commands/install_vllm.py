@@ -23,8 +23,8 @@ VLLM_VERSION = "0.32.0"
 TORCH_VERSION = "2.13.0"  # the one that this vLLM was built against
 DEFAULT_DIRECTORY = "~/.cache/rlhf/vllm"
 MARKER = ".rlhf-vllm"  # in an environment that this command has started to create
-PYTHONS = ("python3.12", "python3.13", "python3.11", "python3")
-IS_NEW_ENOUGH = "import sys; sys.exit(sys.version_info < (3, 11))"
+PYTHONS = ("python3.14", "python3.13", "python3.12", "python3.11", "python3")
+IS_SUPPORTED = "import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))"
 IMPORTS_TORCHVISION = "import torchvision.transforms.v2.functional"
 
 
@@ -89,7 +89,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--build", choices=BUILDS, help="default: the build for this node's driver; set it on a login node without GPUs"
     )
-    parser.add_argument("--python", metavar="PROGRAM", help="Python 3.11 or newer; default: this one, or one on PATH")
+    parser.add_argument("--python", metavar="PROGRAM", help="Python 3.11 to 3.14; default: this one, or one on PATH")
     return parser
 
 
@@ -122,10 +122,10 @@ def _check_replaceable(directory: Path) -> None:
 def _find_python(requested: str | None) -> str:
     for name in [requested] if requested else [sys.executable, *PYTHONS]:
         program = shutil.which(name)
-        if program and _succeeds(program, IS_NEW_ENOUGH):
+        if program and _succeeds(program, IS_SUPPORTED):
             return program
-    problem = f"--python {requested} is missing or older" if requested else "none was found; name one with --python"
-    raise RlhfError(f"vLLM needs Python 3.11 or newer, and {problem}")
+    problem = f"--python {requested} is not one of them" if requested else "none was found; name one with --python"
+    raise RlhfError(f"vLLM needs Python 3.11 to 3.14, and {problem}")
 
 
 def _succeeds(python: str, code: str) -> bool:

@@ -19,9 +19,9 @@ from rlhf_cli.errors import EXIT_DONE, RlhfError
 
 TORCH_INDEX = "https://download.pytorch.org/whl"
 # For GPU nodes and `scripts/test.sh --cuda`. The version for CPUs is in scripts/tested-versions.txt.
-CUDA_TORCH = "2.14.1"
-LAST_TORCH_OF_BUILD = {"cu129": "2.13.0"}  # discontinued builds
-DEFAULT_BUILD = "cu130"
+CUDA_TORCH = "2.16.0"
+LAST_TORCH_OF_BUILD = {"cu126": "2.14.1", "cu129": "2.13.0"}  # discontinued builds
+DEFAULT_BUILD = "cu132"
 # The first driver of each major CUDA version. It runs the builds of all minor versions.
 FIRST_DRIVER = {13: 580, 12: 525}
 # Compute capabilities. CUDA 13 dropped everything before Turing; builds for CUDA 12.6 end before Blackwell.

@@ -175,7 +175,6 @@ def save_until_killed(run_dir: Path, progress: Path, step: int, kill: str) -> No
             os.kill(os.getpid(), signal.SIGKILL)
 
     setattr(os, name, deadly)
-    Path.rename = lambda path, target: os.rename(path, target) or target  # Python 3.10 binds os.rename on import
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
     write = lambda directory: [(directory / name).write_bytes(data) for name, data in contents(step).items()]
     parts = {"engine": CheckpointPart(write, print, 10**6)}

@@ -73,9 +73,9 @@ def rank_error():
         ("570.148.08", "10.0", "13.0", TOO_OLD, "cu129"),
         ("", "", "13.0", TOO_OLD, "cu126"),
         ("550.54.15", "8.0", None, "", "cu126"),
-        ("580.65.06", "9.0", None, "", "cu130"),
+        ("580.65.06", "9.0", None, "", "cu132"),
         ("580.65.06", "7.0", "13.0", NO_KERNELS, "cu126"),
-        ("580.65.06", "12.0", "12.6", NO_KERNELS, "cu130"),
+        ("580.65.06", "12.0", "12.6", NO_KERNELS, "cu132"),
     ],
 )
 def test_the_error_has_a_command_that_replaces_the_build(node, driver, capability, cuda, failure, build):
@@ -84,7 +84,7 @@ def test_the_error_has_a_command_that_replaces_the_build(node, driver, capabilit
     *pip, requirement, option, index = command
     assert pip == [sys.executable, "-m", "pip", "install"]
     assert (option, index) == ("--index-url", f"https://download.pytorch.org/whl/{build}")
-    version = "2.13.0" if build == "cu129" else CUDA_TORCH
+    version = {"cu126": "2.14.1", "cu129": "2.13.0"}.get(build, CUDA_TORCH)
     installed = [version, f"{version}+cpu", f"{version}+cu128", f"{version}+{build}"]
     assert list(Requirement(requirement).specifier.filter(installed)) == installed[-1:]
 

@@ -94,11 +94,11 @@ def test_setup_installs_the_torch_that_the_driver_runs(node, driver, index):
     assert node.setup().returncode == 0
     *torch, package = node.calls("pip install")
     assert f"-e {ROOT}" in package
-    pin = f"torch=={CUDA_TORCH}" if driver and index != "cu129" else "torch==2.13.0"
+    pin = {"cu126": "torch==2.14.1", "cu129": "torch==2.13.0"}.get(index, f"torch=={CUDA_TORCH}")
     options = f"--index-url https://download.pytorch.org/whl/{index} " if index else ""
     assert [call.partition("version-check ")[2] for call in torch] == ([options + pin] if driver else [])
     locked = (ROOT / "scripts/tested-versions.txt").read_text()
-    assert (node.folder / "tested-versions.txt").read_text() == locked.replace("torch==2.13.0", pin)
+    assert (node.folder / "tested-versions.txt").read_text() == locked.replace(f"torch=={CUDA_TORCH}", pin)
 
 
 @pytest.mark.parametrize(
@@ -220,12 +220,13 @@ def test_the_api_and_setup_need_linux_too(node, monkeypatch):
         api.sft(config)
 
 
-@pytest.mark.parametrize("has_python", [False, True])
-def test_setup_names_the_package_that_creates_environments(node, monkeypatch, has_python):
+@pytest.mark.parametrize(("has_python", "needed"), [(False, "Python 3.14"), (True, "python3-venv")])
+def test_setup_names_what_it_needs_to_create_an_environment(node, monkeypatch, has_python, needed):
     monkeypatch.setenv("FAIL", "ensurepip")
     if not has_python:
         (node.bin / "python3").unlink()
     command = ["bash", "-euc", f"source '{ROOT}/scripts/setup.sh'; activate_environment '{node.environment}'"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     (line,) = done.stderr.splitlines()
-    assert (done.returncode, line.split()[-1]) == (2, "python3-venv")
+    assert done.returncode == 2
+    assert needed in line

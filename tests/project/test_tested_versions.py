@@ -14,12 +14,11 @@ from tests.support.pipeline_scripts import SCRIPTS, write_tool
 SCRIPT = runpy.run_path(str(SCRIPTS / "lock_versions.py"))
 PREVIOUS = """# A comment.
 torch==2.12.0
-transformers==5.22.0; python_version >= "3.11"
-transformers==5.20.0; python_version < "3.11"
+transformers==5.22.0
 wandb==0.20.0
 
 # Everything else
-removed==1.0; python_version == "3.11"
+removed==1.0
 """
 INSTALLED = {
     "torch": "2.13.0+cu126",
@@ -32,12 +31,11 @@ INSTALLED = {
 }
 LOCKED = """# A comment.
 torch==2.13.0
-transformers==5.23.0; python_version >= "3.11"
-transformers==5.20.0; python_version < "3.11"
+transformers==5.23.0
 wandb==0.20.0
 
 # Everything else in the tested environment. Generated; do not edit.
-typing-extensions==4.16.0; python_version == "3.11"
+typing-extensions==4.16.0
 """
 # A python whose torch has the version in TORCH, if any, and which installs nothing.
 PYTHON = """#!/bin/bash
@@ -45,14 +43,14 @@ if [[ "$2" == "import torch"* ]]; then [[ -n "$TORCH" ]] && echo "$TORCH"; fi
 """
 
 
-def test_the_lock_has_no_gpu_build_and_keeps_the_pins_of_other_environments():
+def test_the_lock_has_no_gpu_build_and_keeps_the_pins_of_absent_packages():
     assert SCRIPT["lock"](PREVIOUS, INSTALLED) == LOCKED
     assert SCRIPT["lock"](LOCKED, INSTALLED) == LOCKED
 
 
 @pytest.mark.parametrize("extra", ["test", "test-core", "test-environments"])
 def test_every_dependency_of_the_tests_has_one_pin(extra):
-    environment = {"python_version": SCRIPT["PYTHON"], "extra": extra}
+    environment = {"extra": extra}
 
     def names(lines):
         requirements = [Requirement(line) for line in lines if line and not line.startswith("#")]

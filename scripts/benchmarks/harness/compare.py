@@ -28,7 +28,6 @@ from harness.probe import Probe
 HARNESS = Path(__file__).resolve().parent
 BENCHMARKS = HARNESS.parent
 ROOT = BENCHMARKS.parents[1]
-TORCH = "2.13.0"  # the same in both environments, so that kernels do not differ
 SHOWN_CHARACTERS = 4000
 POLL_SECONDS = 0.02
 TRL = "trl[peft]==1.21.0"
@@ -224,7 +223,7 @@ def trl_python(options: argparse.Namespace, work: Path) -> Path:
     if not python.is_file():
         print(f"installing {options.trl} into {home}", file=sys.stderr, flush=True)
         run([sys.executable, "-m", "venv", home], os.environ, work)
-        shared = [f"torch=={TORCH}", f"transformers=={metadata.version('transformers')}"]
+        shared = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in ("torch", "transformers")]
         run([python, "-m", "pip", "install", options.trl, *shared], os.environ, work)
     return python
 
