@@ -14,7 +14,7 @@ import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_REQUEST = 0, 1, 2
 TRACEBACK_VARIABLE = "RLHF_TRACEBACK"
@@ -179,10 +179,7 @@ def message(text: str, longest: int = LONGEST) -> str:
     return f"{shown[:half]} [... {len(shown) - 2 * half:,} more characters ...] {shown[-half:]}"
 
 
-T = TypeVar("T")
-
-
-def within(seconds: float, work: Callable[[], T]) -> T:
+def within[T](seconds: float, work: Callable[[], T]) -> T:
     """What `work` returns or raises. Raises TimeoutError when that takes longer.
 
     It goes on in its thread then, because Python cannot stop one; that thread keeps no process from ending.

@@ -92,7 +92,7 @@ def table(results: dict[str, list[Result]]) -> str:
         ]
         lines.append(cells)
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join(f"| {' | '.join(map(str.rjust, cells, widths))} |" for cells in lines)
+    return "\n".join(f"| {' | '.join(map(str.rjust, cells, widths, strict=True))} |" for cells in lines)
 
 
 def before_and_after(results: dict[str, list[Result]]) -> str:

@@ -92,7 +92,7 @@ def read_object(file: Path) -> dict[str, Any]:
     """A JSON object; {} if the file is missing or corrupt."""
     try:
         value = json.loads(file.read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return {}
     return value if isinstance(value, dict) else {}
 

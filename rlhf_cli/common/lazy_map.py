@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar, overload
-
-T = TypeVar("T")
+from typing import Any, overload
 
 
 @dataclass(frozen=True, eq=False)
-class LazyMap(Sequence[T]):
+class LazyMap[T](Sequence[T]):
     """Like `map`, for any number of passes and for random access. It keeps no result."""
 
     function: Callable[[Any], T]

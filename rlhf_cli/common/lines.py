@@ -71,6 +71,6 @@ def _line_start(file: BinaryIO, position: int) -> int:
 def _row(text: bytes) -> Row | None:
     try:
         row = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return row if isinstance(row, dict) else None

@@ -14,7 +14,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rlhf_cli.config.branch_point import CONTINUE_FROM
 from rlhf_cli.data.read.scored_runs import selection_problem
@@ -41,7 +41,6 @@ from rlhf_cli.store.reading import reading
 
 BOUND_TO_PARENT = ("model.path", "model.revision", "model.trainable.", "model.train_vision", "lora.", "ppo.sharing")
 
-Section = TypeVar("Section")
 # Reward sources that are models: the key of its path, the source, what lies there.
 RewardModels = list[tuple[str, schema.RewardSourceConfig, Artifact]]
 
@@ -162,7 +161,7 @@ def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:
     return problems
 
 
-def section_of(config: schema.StageConfig, kind: type[Section]) -> Section | None:
+def section_of[Section](config: schema.StageConfig, kind: type[Section]) -> Section | None:
     """The config's top-level section of this type, if it has one."""
     return next((section for section in vars(config).values() if isinstance(section, kind)), None)
 

@@ -123,7 +123,7 @@ def _guard_other_stages(context: Merged, config: DictConfig) -> None:
                 selected = OmegaConf.select(shared, key)
                 if OmegaConf.is_config(selected):
                     OmegaConf.to_container(selected, resolve=True)
-            except (OmegaConfBaseException, RecursionError):
+            except OmegaConfBaseException, RecursionError:
                 OmegaConf.update(config, key, f"${{not_shared:{key}}}", merge=False)
 
 

@@ -175,7 +175,7 @@ class SearchPath(Repository):
         try:
             if file.defaults:
                 entries = self.parse_defaults(str(file.path), file.defaults)
-        except (ValueError, AssertionError, OmegaConfBaseException):
+        except ValueError, AssertionError, OmegaConfBaseException:
             wrong = "each entry must be the name of a file, `_self_`, `GROUP: OPTION` or `override GROUP: OPTION`"
             self.problems.append(Problem("defaults", f"{wrong}, with numbers in quotes (in {file.place('defaults')})"))
             file.defaults = []

@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import TypeVar
 
 import numpy as np
 
@@ -19,7 +18,6 @@ from rlhf_cli.data.batches import Bin, MicroBatch, split_padded, spread_evenly
 
 Split = list[list[list[int]]]  # [rank][micro-batch] = indices
 Tokens = list[list[int]]  # [rank][micro-batch]
-SplitT = TypeVar("SplitT")
 
 
 class TokenBudget(int):
@@ -119,7 +117,7 @@ def cut_by_padding(lengths: np.ndarray, max_padding: int) -> Iterator[slice]:
         yield slice(start, len(lengths))
 
 
-def _fastest(
+def _fastest[SplitT](
     divide: Callable[[int], tuple[SplitT, Tokens]],
     sizes: np.ndarray,
     num_sequences: int,

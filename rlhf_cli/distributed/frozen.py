@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -44,7 +44,6 @@ from rlhf_cli.ops.fast_paths import fast_paths
 #   stream    as offload, but only one block at a time moves to the device: for a model that is rarely used
 Placement = Literal["keep", "shard", "offload", "stream"]
 Gather = Callable[[], AbstractContextManager[None]]
-Settings = TypeVar("Settings", bound=Any)
 ALIGNMENT = 16  # bytes; a multiple of every dtype's size, so that any tensor can be viewed at its offset
 LOADING_COPIES = 3  # of a model, at most, while one rank loads it: its 16-bit weights, and fp32 ones from the files
 
@@ -146,7 +145,7 @@ def _ranks_per_turn(num_bytes: int, ranks: Ranks) -> int:
     return max(1, int(min(available) // (LOADING_COPIES * size + share)))
 
 
-def with_resolved_dtype(settings: Settings, device: torch.device) -> Settings:
+def with_resolved_dtype[Settings: Any](settings: Settings, device: torch.device) -> Settings:
     """A copy of a model's settings with `dtype: auto` resolved for `device`, wherever the model is then loaded."""
     dtype = resolve_dtype(settings.dtype, device)
     return replace(settings, dtype=next(name for name in DTYPES if DTYPES[name] == dtype))

@@ -22,7 +22,7 @@ import threading
 import time
 import traceback
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn, TextIO, cast
 
@@ -179,7 +179,7 @@ def start_rank(run_dir: Path) -> RankProcess:
     terminal = cast(TextIO, Terminal(0, sys.stdout)) if rank == 0 else sys.stdout
     _redirect_output(rank_log(run_dir, rank))
     print(
-        f"{LOG_HEADER}{datetime.now(timezone.utc):%Y-%m-%d %H:%M:%S} UTC: rank {rank} of {world_size},"
+        f"{LOG_HEADER}{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC: rank {rank} of {world_size},"
         f" process {os.getpid()} on {socket.gethostname()}"
     )
     _set_up_logging()

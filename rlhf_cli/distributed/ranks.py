@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -25,8 +25,6 @@ from rlhf_cli.models.memory.errors import is_memory_error
 if TYPE_CHECKING:
     from rlhf_cli.models.layout.sequence_shard import SequenceGroup
 
-T = TypeVar("T")
-Result = TypeVar("Result")
 # For ranks on several nodes to import their libraries and connect; a closed port should not take launch.timeout.
 CONNECT_SECONDS = 300.0
 HEARTBEAT_SECONDS = 10.0
@@ -231,7 +229,7 @@ def max_over_ranks(number: int) -> int:
     return int(largest)
 
 
-def broadcast_object(value: T) -> T:
+def broadcast_object[T](value: T) -> T:
     """The value that rank 0 passed, on every rank."""
     _finish_pending()
     box: list[Any] = [value]
@@ -239,7 +237,7 @@ def broadcast_object(value: T) -> T:
     return box[0]
 
 
-def gather_objects(value: T) -> list[T]:
+def gather_objects[T](value: T) -> list[T]:
     """What each rank passed, in rank order, on every rank."""
     _finish_pending()
     values: list[Any] = [None] * dist.get_world_size()
@@ -247,7 +245,7 @@ def gather_objects(value: T) -> list[T]:
     return values
 
 
-def map_over_ranks(function: Callable[[T], Result], items: Sequence[T]) -> list[Result]:
+def map_over_ranks[T, Result](function: Callable[[T], Result], items: Sequence[T]) -> list[Result]:
     """Return `function` of each item, on every rank. The ranks take the items in turn, so all must pass the same ones.
 
     `function` must not contain a collective. A process without a process group computes all items itself.
@@ -278,7 +276,7 @@ def long_work() -> Iterator[None]:
         yield
 
 
-def from_main(make: Callable[[], T]) -> T:
+def from_main[T](make: Callable[[], T]) -> T:
     """Call `make` on rank 0, however long it takes, and return its result on every rank."""
     with long_work():
         value = make() if dist.get_rank() == 0 else None

@@ -100,7 +100,7 @@ class EpisodeRunner:
         should_stop: Callable[[], bool],
     ) -> list[Sample]:
         """Run an episode for each request and its prompt to its end. See `run_jobs`."""
-        jobs = dict(enumerate(map(Job, prompts, requests)))
+        jobs = dict(enumerate(map(Job, prompts, requests, strict=True)))
         stop = self.protocol.template.stop
         with closing(Episodes(self)) as episodes:
             outcome = run_jobs(engine, episodes, jobs, sampling, stop, on_sample=on_sample, should_stop=should_stop)

@@ -113,7 +113,7 @@ class Session:
                 if must_interrupt():
                     _interrupt(channel)
             failure = {"error": f"timed out after {timeout:g} seconds", "timed_out": True}
-        except (EOFError, OSError):
+        except EOFError, OSError:
             failure = {"error": "the tool's process exited"}
         self.close()
         return failure | {"lost": True}

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import MethodType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from transformers.utils.chat_template_utils import get_json_schema
 
@@ -22,7 +22,6 @@ from rlhf_cli.options.schema import EnvironmentConfig, EvaluateConfig, RewardSou
 SELECTOR = "environment"  # the column that selects from a dict of factories
 
 Schema = dict[str, Any]
-ConfigT = TypeVar("ConfigT", bound=RlConfig | EvaluateConfig)
 
 
 class Environment(NamedTuple):
@@ -99,7 +98,7 @@ def open_toolbox(config: EnvironmentConfig) -> Toolbox | None:
     return Toolbox(config) if config.is_enabled else None
 
 
-def with_environment_reward(config: ConfigT) -> ConfigT:
+def with_environment_reward[ConfigT: RlConfig | EvaluateConfig](config: ConfigT) -> ConfigT:
     """Add a source for the environments' own `get_reward`, as TRL does, unless `reward.sources` lists one.
 
     An agent's result is not known before it runs, so it is added only if nothing else scores the responses.

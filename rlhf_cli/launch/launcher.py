@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
@@ -168,7 +168,7 @@ def _start_agents(plan: Layout, job: NodeJob, log: IO[bytes]) -> Agents:
     else:
         commands = [(AGENT_COMMAND, job)]
     agents: Agents = []
-    header = f"{process.LOG_HEADER}{datetime.now(timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
+    header = f"{process.LOG_HEADER}{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC"
     for argv, node_job in commands:
         log.write(f"{header}: {shlex.join(argv)}\n".encode())
         log.flush()

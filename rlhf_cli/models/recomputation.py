@@ -35,9 +35,7 @@ def enable_gradient_checkpointing(model: PreTrainedModel, fraction: float = 1.0)
             of the others have been freed. A model whose blocks have no switch of their own recomputes all.
     """
     check_gradient_checkpointing(model)
-    # transformers 5.20, the last one for Python 3.10, knows it by its older name.
-    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
-    enable({"use_reentrant": False})
+    model.activation_checkpointing_enable({"use_reentrant": False})
     if fraction < 1:
         blocks = find_blocks(model)
         recompute_first_blocks(blocks, num_recomputed_blocks(fraction, len(blocks)))

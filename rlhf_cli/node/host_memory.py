@@ -21,7 +21,7 @@ def available_host_bytes(root: Path = Path("/")) -> int:
     for folder, limit in _group_limits(root):
         try:
             amounts.append(limit - _used_bytes(folder))
-        except (OSError, ValueError):  # assume that the group holds all that the node uses
+        except OSError, ValueError:  # assume that the group holds all that the node uses
             amounts.append(limit - (psutil.virtual_memory().total - amounts[0]))
     return max(0, int(min(amounts)))
 

@@ -85,7 +85,7 @@ def _nvidia_smi(*arguments: str) -> str:
         done = subprocess.run(
             ["nvidia-smi", *arguments], capture_output=True, text=True, timeout=NVIDIA_SMI_SECONDS, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return done.stdout
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch import Tensor
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 TRAITS = "rlhf_loss_traits"  # the attribute that `policy_loss` sets
 
@@ -60,7 +58,7 @@ class LossTraits(NamedTuple):
     needs_reference: bool = True
 
 
-def policy_loss(
+def policy_loss[FunctionT: Callable[..., Any]](
     *, scales_with_advantages: bool = False, needs_reference: bool = True
 ) -> Callable[[FunctionT], FunctionT]:
     """Declare which work a policy loss can do without. A loss without this decorator gets everything.

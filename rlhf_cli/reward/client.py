@@ -252,7 +252,7 @@ def _error_status(content: bytes) -> int | None:
     """
     try:
         body = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(body, dict) or body.get("rewards") is not None:
         return None

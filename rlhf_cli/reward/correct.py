@@ -98,4 +98,4 @@ def _verdicts(verifiers: Verifiers, scores: Scores) -> list[Verdict]:
     values = zip(*(column.tolist() for column in scores.by_source.values()), strict=True)
     everywhere = [True] * len(crashes)
     masks = ((~scores.excluded[name]).tolist() if name in scores.excluded else everywhere for name in scores.by_source)
-    return list(map(verifiers.verdict, values, zip(*masks, strict=True), crashes))
+    return list(map(verifiers.verdict, values, zip(*masks, strict=True), crashes, strict=True))

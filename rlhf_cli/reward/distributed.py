@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -23,8 +23,6 @@ from rlhf_cli.reward.where import score_applicable
 
 HEARTBEAT_SECONDS = 1.0
 TEXTS_AT_ONCE = 4096  # in memory, for a source that scores each text on its own
-
-T = TypeVar("T")
 
 
 def score_on_all_ranks(
@@ -105,7 +103,7 @@ def total_metrics(rewards: Rewards) -> dict[str, float]:
     return rewards.take_metrics()
 
 
-def gather_results(work: Callable[[], T], is_long: bool = False) -> list[T]:
+def gather_results[T](work: Callable[[], T], is_long: bool = False) -> list[T]:
     """Run `work` on all ranks and return every result. If it fails or is stopped on one rank, all ranks raise.
 
     A rank that runs out of memory raises at once, and alone.
@@ -131,7 +129,7 @@ def gather_results(work: Callable[[], T], is_long: bool = False) -> list[T]:
     return results
 
 
-def on_main_rank(work: Callable[[Progress], T], ranks: Ranks, progress: Progress) -> T:
+def on_main_rank[T](work: Callable[[Progress], T], ranks: Ranks, progress: Progress) -> T:
     """Run `work` on rank 0 and return its result on all ranks.
 
     The ranks meet once a second meanwhile. Waiting in a single collective would hit `launch.timeout` when a server is

@@ -179,7 +179,7 @@ def write_pieces(path: Path, pieces: Sequence[Sampled]) -> None:
 
 def read_pieces(path: Path) -> list[Sampled]:
     stored = safetensors.numpy.load(path.read_bytes())
-    return list(map(Sampled, *(np.split(stored[name], stored["ends"])[:-1] for name in Sampled._fields)))
+    return list(map(Sampled, *(np.split(stored[name], stored["ends"])[:-1] for name in Sampled._fields), strict=True))
 
 
 def _sampled(row: Row, pieces: Sequence[Sampled]) -> Sampled:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
-
-from typing_extensions import Self
+from typing import Any, NamedTuple, Protocol, Self
 
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import STAGES

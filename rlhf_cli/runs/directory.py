@@ -7,7 +7,7 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -38,7 +38,7 @@ TRIAL = ".rlhf-trial"
 
 def default_run_dir(stage: str, recipe: str | None) -> Path:
     """runs/<stage>/<recipe>-<UTC time>."""
-    stamp = datetime.now(timezone.utc).strftime("%Y%m%d-%H%M%S")
+    stamp = datetime.now(UTC).strftime("%Y%m%d-%H%M%S")
     return Path("runs") / stage / (f"{recipe}-{stamp}" if recipe else stamp)
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import count
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rlhf_cli.common.files import read_object
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
@@ -39,7 +39,6 @@ from rlhf_cli.store.run_files import read_choices
 from rlhf_cli.store.upgrade import MANIFEST_VERSION
 from rlhf_cli.store.versions import other_lengths, set_aside_versions
 
-CommandT = TypeVar("CommandT", bound=Command)
 # A directory with only these is empty. Another node may have been first, and a new volume has lost+found.
 HARMLESS = ("logs", "lost+found")
 
@@ -70,7 +69,7 @@ class OutdatedRun(ConfigError):
 
 
 @dataclass(frozen=True)
-class StartPlan(Generic[CommandT]):
+class StartPlan[CommandT: Command]:
     """A decision with its reasons.
 
     Attributes:
@@ -114,7 +113,9 @@ class StartPlan(Generic[CommandT]):
         return {place: source if plan.keeps_content else None, place / CHECKPOINTS: source / CHECKPOINTS}
 
 
-def plan_start(command: CommandT, run_dir: Path, earlier: Sequence[StartPlan[CommandT]] = ()) -> StartPlan[CommandT]:
+def plan_start[CommandT: Command](
+    command: CommandT, run_dir: Path, earlier: Sequence[StartPlan[CommandT]] = ()
+) -> StartPlan[CommandT]:
     """Decide what a command does, without changing anything.
 
     Args:
@@ -136,7 +137,7 @@ def plan_start(command: CommandT, run_dir: Path, earlier: Sequence[StartPlan[Com
     return replace(plan, values=plan.values | {"run_dir": str(run_dir)})
 
 
-def _plan_in_place(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[CommandT]:
+def _plan_in_place[CommandT: Command](start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[CommandT]:
     """Return the plan for the run of `start`. Raises ConfigError if the command is rejected."""
     run = start.run
     _require_usable(run, start.values["resume"])
@@ -241,7 +242,7 @@ def _notes(found: RunComparison, run: StoredRun) -> list[str]:
 # --- set-aside runs
 
 
-def _restoring(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[CommandT] | None:
+def _restoring[CommandT: Command](start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[CommandT] | None:
     """Return the plan that restores a matching set-aside run, if there is one. It prefers finished, then newer runs."""
     versions = [StoredRun.open(path) for path in set_aside_versions(start.run.path)]
     finished = [version for version in versions if version.has_result]
@@ -255,7 +256,9 @@ def _restoring(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[Comm
     return None
 
 
-def _restoring_extension(start: StartPlan[CommandT], found: RunComparison, upcoming: Upcoming) -> StartPlan[CommandT]:
+def _restoring_extension[CommandT: Command](
+    start: StartPlan[CommandT], found: RunComparison, upcoming: Upcoming
+) -> StartPlan[CommandT]:
     """Restore the same extension, if it was set aside with the run's checkpoints. Raises ConfigError otherwise."""
     run_dir = start.run.path
     spelled = start.command.spelled
@@ -276,7 +279,7 @@ def _restoring_extension(start: StartPlan[CommandT], found: RunComparison, upcom
     raise ConfigError(Problem(", ".join(found.options.changes), f"cannot be increased: {reason} {tip}"))
 
 
-def _if_matching(
+def _if_matching[CommandT: Command](
     current: StoredRun, version: StoredRun, command: CommandT, upcoming: Upcoming
 ) -> StartPlan[CommandT] | None:
     """Return the plan that restores a version, if it has the command's options and inputs."""

@@ -204,7 +204,7 @@ class Artifact(NamedTuple):
             if isinstance(found, list):  # Unigram: [token, score] in the order of their ids
                 found = {entry[0]: number for number, entry in enumerate(found)}
             return {**found, **{entry["content"]: entry["id"] for entry in file.get("added_tokens") or []}}
-        except (KeyError, TypeError):  # no such tokenizer, or a damaged one, which will not load either
+        except KeyError, TypeError:  # no such tokenizer, or a damaged one, which will not load either
             return None
 
 

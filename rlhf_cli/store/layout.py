@@ -64,7 +64,7 @@ def is_run(path: Path) -> bool:
         if not (has_corrupt_manifest or (path / ".lock").read_bytes().isdigit()):
             return False
         config = read_yaml(path / RUN_CONFIG)
-    except (OSError, DataError):
+    except OSError, DataError:
         return False
     return isinstance(config, dict) and {"stage", "run_dir", "resume"} <= config.keys()
 

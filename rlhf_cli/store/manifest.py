@@ -7,11 +7,9 @@ import re
 import shlex
 import threading
 from collections.abc import Mapping
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, cast
-
-from typing_extensions import Unpack
+from typing import Any, Unpack, cast
 
 from rlhf_cli.common.files import read_object, stamp_files, write_json
 from rlhf_cli.errors import ModelError
@@ -147,7 +145,7 @@ def describe_failure(run_dir: Path, manifest: Mapping[str, Any]) -> str:
 
 
 def utc_now() -> str:
-    return datetime.now(timezone.utc).isoformat(timespec="seconds")
+    return datetime.now(UTC).isoformat(timespec="seconds")
 
 
 def read_json_object(path: Path, advice: str = "") -> dict[str, Any]:

@@ -151,7 +151,7 @@ def _holds_only_value_head(file: Path) -> bool:
             if len(entries) != 1 or entries[0].file_size > MAX_HEAD_PICKLE_BYTES:
                 return False
             pickled = archive.read(entries[0])
-    except (OSError, zipfile.BadZipFile):
+    except OSError, zipfile.BadZipFile:
         return False
     return pickled.count(b"weight") == 1 and f"{VALUE_HEAD}.weight".encode() in pickled
 
@@ -182,7 +182,7 @@ def read_header(file: Path) -> dict[str, StoredTensor]:
             header = json.loads(stream.read(size)) if size <= MAX_HEADER_BYTES else {}
         header.pop("__metadata__", None)
         return {name: StoredTensor(file, tuple(entry["shape"]), str(entry["dtype"])) for name, entry in header.items()}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return {}
 
 

@@ -38,7 +38,7 @@ NUM_ITERATIONS = 40
 def quality(response: str, task: str, seed: int) -> float:
     if task == "rare" and response == ANSWER[:2]:
         return 6.0
-    bonus = 3 * sum(map(str.__eq__, response, ANSWER)) if task == "long" else 0
+    bonus = 3 * sum(map(str.__eq__, response, ANSWER, strict=False)) if task == "long" else 0
     return bonus + random.Random(f"{seed} {response}").gauss(0, 1)
 
 

@@ -50,7 +50,7 @@ def read(tmp_path):
 
 
 def texts(rows, only_trained=False):
-    spans = map(slice, rows.offsets[:-1], rows.offsets[1:])
+    spans = map(slice, rows.offsets[:-1], rows.offsets[1:], strict=True)
     return [TOKENIZER.decode(rows.input_ids[s][rows.trained[s]] if only_trained else rows.input_ids[s]) for s in spans]
 
 

@@ -113,7 +113,7 @@ def test_files(ranks: Ranks, tmp_path: Path, stage: int) -> None:
         with torch.no_grad():
             found.append([before, torch.tensor(done), engine.forward(input_ids=tokens).logits])
     engine.destroy()
-    assert all(map(torch.equal, *found))
+    assert all(map(torch.equal, *found, strict=True))
 
     index = json.loads((tmp_path / "index.json").read_text())
     assert index["loss_scaler"] == {}

@@ -202,7 +202,7 @@ def test_training_passes_are_those_of_evaluation_mode(kind: str) -> None:
     assert not torch.equal(compute()[0], expected[0])
     before = turn_off_dropout(model)
     calls.clear()
-    assert all(all(map(torch.equal, compute(), expected)) for _ in range(3))
+    assert all(all(map(torch.equal, compute(), expected, strict=True)) for _ in range(3))
     assert len(calls) == 3 * 2
     assert {name: getattr(before, name) for name in random} == random
 

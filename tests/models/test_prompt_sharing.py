@@ -57,5 +57,5 @@ def test_scores_and_gradients_are_those_of_answers_one_by_one(model_type: str, l
     assert apart[0].std() > 0.01, "scores must differ for this to mean anything"
     torch.testing.assert_close(shared[0], apart[0], atol=1e-5, rtol=1e-5)
     torch.testing.assert_close(shared[1], apart[1], atol=1e-4, rtol=1e-3)
-    assert all(map(torch.equal, shared[2], apart[2]))
+    assert all(map(torch.equal, shared[2], apart[2], strict=True))
     assert (len(empty[0]), len(empty[1])) == (0, len(apart[1]))  # a rank without rows takes part in the backward

@@ -127,7 +127,7 @@ def test_a_long_response_does_not_change_the_rope_of_a_short_one(tmp_path, batch
     prompts = ["a", "a", "a", "the room", "the room"]
     responses = ["good", "yes " * 56, "yes " * 57, "good", "yes no " * 40]  # the second input has exactly 64 tokens
     scores = open_reward(tmp_path, batch_size=batch_size).score(prompts, responses)
-    assert scores == list(map(expected, prompts, responses))
+    assert scores == list(map(expected, prompts, responses, strict=True))
 
 
 def test_long_inputs_get_smaller_batches_than_the_plan_has(tmp_path, notice_handler):

@@ -216,7 +216,7 @@ def test_figures_are_those_of_one_response_at_a_time(place: Path, compared: Any)
         assert [row["score"] for row in of[name]] == pytest.approx(scores[name].ravel().tolist(), abs=1e-5)
         assert "reward" not in metrics, "the sum is that of rm alone"
         # letters is only watched: the share of pairs that it has in the order of rm, of each prompt
-        shares = map(ranking_accuracy, by_prompt(alphabetic), -scores[name])
+        shares = map(ranking_accuracy, by_prompt(alphabetic), -scores[name], strict=True)
         assert metrics["accuracy/letters"] == pytest.approx(np.nanmean([*shares]))
         assert "accuracy/rm" not in metrics
         right = (scores[name] > 0.1).sum(1)

@@ -127,7 +127,7 @@ class Runs(RuleBasedStateMachine):
         num_jobs = self.project.num_jobs
         try:
             has_succeeded = command(*words, fault=fault)
-        except (ConfigError, CheckpointError):
+        except ConfigError, CheckpointError:
             self.the_prediction_holds(prediction, "rejected")
             raise
         if identity(run) in set_aside:
@@ -156,7 +156,7 @@ class Runs(RuleBasedStateMachine):
             words = (*words, "generation.max_new_tokens=measured")
         try:
             has_succeeded = self.project.train(name, *words, fault=fault, **options)
-        except (ConfigError, CheckpointError):
+        except ConfigError, CheckpointError:
             assert name not in FULL_RUNS, "only a run whose parent is unfinished or has changed may be rejected"
             return
         assert has_succeeded or fault

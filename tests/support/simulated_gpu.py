@@ -85,7 +85,7 @@ def on_gpu(tensor: Tensor) -> bool:
     with OUTSIDE_MODES():
         try:
             return getattr(tensor.untyped_storage(), "on_gpu", False)
-        except (NotImplementedError, RuntimeError):  # it has none
+        except NotImplementedError, RuntimeError:  # it has none
             return False
 
 

@@ -8,7 +8,7 @@ import os
 import shutil
 import zlib
 from contextlib import ExitStack, contextmanager, suppress
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -210,7 +210,7 @@ def stand_in_project(folder):
     previous = Path.cwd()
     folder.mkdir()
     os.chdir(folder)
-    times = (datetime.now(timezone.utc) + timedelta(seconds=number) for number in count())  # no two are equal
+    times = (datetime.now(UTC) + timedelta(seconds=number) for number in count())  # no two are equal
     try:
         project = Project()
         with (

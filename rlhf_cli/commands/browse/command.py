@@ -102,7 +102,7 @@ def _key(run_dir: Path) -> str:
         folder = SECRET_FOLDER.expanduser()
         folder.mkdir(parents=True, exist_ok=True)
         return read_keys(folder, [name])[name]
-    except (OSError, RuntimeError):  # RuntimeError: the user has no home directory
+    except OSError, RuntimeError:  # RuntimeError: the user has no home directory
         return secrets.token_hex(16)
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryDirectory
-from typing import Any, TextIO, TypeVar, cast
+from typing import Any, TextIO, cast
 
 from rlhf_cli.commands.chain.check import Link, check_chain
 from rlhf_cli.commands.chain.command import split_stages
@@ -34,8 +34,6 @@ from rlhf_cli.runs.inputs import set_path
 from rlhf_cli.training.plan.choice import chain_details, chain_forecasts
 from rlhf_cli.training.plan.disk import chain_uses
 from rlhf_cli.training.run.model.writer import MODEL
-
-T = TypeVar("T")
 
 
 def main(arguments: list[str]) -> int:
@@ -68,7 +66,7 @@ def main(arguments: list[str]) -> int:
 
 
 @contextmanager
-def _collecting(variable: ContextVar[list[T]]) -> Iterator[list[T]]:
+def _collecting[T](variable: ContextVar[list[T]]) -> Iterator[list[T]]:
     """Collect the estimates that the dry runs inside add to a variable."""
     token = variable.set([])
     try:

@@ -15,7 +15,7 @@ import tarfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import IO, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple
 
 from rlhf_cli.commands.download.transfer import DownloadError
 
@@ -30,7 +30,6 @@ SENTENCE_FILES = {
     "products.jsonl": "hutto_ICWSM_2014/amazonReviewSnippets_GroundTruth.txt",
 }
 
-T = TypeVar("T")
 Row = dict[str, Any]
 Turns = list[tuple[str, str]]
 Sources = Mapping[str, list[Path]]
@@ -216,7 +215,7 @@ CONVERTERS: dict[str, tuple[Callable[[Sources, Path], list[Written]], set[str]]]
 }
 
 
-def mixed(sources: Iterable[tuple[int, Iterable[T]]]) -> Iterator[T]:
+def mixed[T](sources: Iterable[tuple[int, Iterable[T]]]) -> Iterator[T]:
     """All items of all (number, items), spread evenly: of each source, its share of the numbers so far."""
     waiting = [(number, iter(items)) for number, items in sources if number]
     taken = [0] * len(waiting)

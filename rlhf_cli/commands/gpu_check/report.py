@@ -81,6 +81,6 @@ def _first_line(*command: str) -> str:
     """The first line of a program's output; "none" if it is missing or fails."""
     try:
         output = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "none"
     return output.strip().partition("\n")[0]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rlhf_cli.commands.report.conditions import Source, content_key, content_of, reward_sources, sampling_options
 from rlhf_cli.commands.report.gains import is_undecided
@@ -25,7 +25,6 @@ from rlhf_cli.store.policies import Origin, origin_of
 ENVIRONMENT = "environment"
 # The digests, directories and origins of one model. Two models are the same if they have one in common.
 Identity = set[str | Path | Origin]
-T = TypeVar("T")
 
 
 class EvaluatedGain(NamedTuple):
@@ -84,11 +83,11 @@ def evaluated_scores(
     return dict(_read_all(runs, partial(_scores_in_evaluation, run, _Models(outdated))) + _read(run, _logged_scores))
 
 
-def _read(run: RunRecord, reader: Callable[[RunRecord], Iterator[T]]) -> list[T]:
+def _read[T](run: RunRecord, reader: Callable[[RunRecord], Iterator[T]]) -> list[T]:
     return attempt(lambda: list(reader(run)), [], run.path, run.problems, "; the recommendation omits it")
 
 
-def _read_all(runs: Sequence[RunRecord], reader: Callable[[RunRecord], Iterator[T]]) -> list[T]:
+def _read_all[T](runs: Sequence[RunRecord], reader: Callable[[RunRecord], Iterator[T]]) -> list[T]:
     """Read every finished evaluation."""
     return [each for run in runs if run.comparison and run.status == "complete" for each in _read(run, reader)]
 

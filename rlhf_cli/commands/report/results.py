@@ -310,7 +310,7 @@ def _wall_clock(run: RunRecord) -> Cell:
     try:
         started, finished = (datetime.fromisoformat(str(run.manifest.get(key))) for key in ("started", "finished"))
         return duration((finished - started).total_seconds())
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None  # still running, or no times
 
 

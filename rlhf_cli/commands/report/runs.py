@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from rlhf_cli.commands.report.images import row_images
 from rlhf_cli.commands.report.stored_responses import RESPONSES, ResponseIndex, Responses, by_prompt
@@ -43,7 +43,6 @@ from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.run_files import read_run_config
 from rlhf_cli.store.upgrade import upgrade_metrics
 
-T = TypeVar("T")
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
 MESSAGE_CHARS = 500
 
@@ -289,7 +288,7 @@ def read_runs(paths: Sequence[Path], read: Callable[[Path, str], RunRecord] | No
     Args:
         read: In place of `read_run`.
     """
-    runs = map(read or read_run, paths, short_names(paths))
+    runs = map(read or read_run, paths, short_names(paths), strict=True)
     return sorted(runs, key=lambda run: str(run.manifest.get("started") or "~"))
 
 
@@ -320,7 +319,7 @@ def read_run(path: Path, name: str) -> RunRecord:
     manifest = run.manifest
     problems = run.problems
 
-    def content(file: Path, parse: Callable[[Row], T], default: T) -> T:
+    def content[T](file: Path, parse: Callable[[Row], T], default: T) -> T:
         """What `parse` makes of a JSON file; `default` where it is missing or damaged."""
         read = lambda: parse(_mapping(json.loads(file.read_text("utf-8"))))
         return attempt(read, default, file, problems) if file.is_file() else default
@@ -421,7 +420,7 @@ def entries(manifest: Row, key: str) -> list[Row]:
     return [entry for entry in found if isinstance(entry, dict)] if isinstance(found, list) else []
 
 
-def attempt(read: Callable[[], T], default: T, path: Path, problems: list[str], effect: str = "") -> T:
+def attempt[T](read: Callable[[], T], default: T, path: Path, problems: list[str], effect: str = "") -> T:
     """What `read` returns, or `default` when it fails, which is added to the problems. effect: what the page lacks."""
     try:
         return read()

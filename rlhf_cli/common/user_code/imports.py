@@ -56,7 +56,7 @@ class Imports:
     def _scan(self, file: Path, package: str) -> None:
         try:
             names, calls = _parse(file.read_bytes())
-        except (OSError, SyntaxError, ValueError, RecursionError):  # reported when it is imported
+        except OSError, SyntaxError, ValueError, RecursionError:  # reported when it is imported
             return
         path_edits = [call for name, call in calls if name in PATH_EDITS]
         for call in path_edits:

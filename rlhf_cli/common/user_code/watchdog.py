@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 SIGNAL = signal.SIGVTALRM  # SIGALRM belongs to the user's code, where graders set their own time limits with it
 POLL_SECONDS = 0.1
@@ -25,8 +25,6 @@ GIVE_UP_SECONDS = 60.0  # after the deadline
 # signal too, after these seconds of CPU time and then at this interval.
 CPU_TIMER_SECONDS = (1.0, 0.1)
 MAX_FRAMES = 8  # shown from each end of a stack
-
-T = TypeVar("T")
 
 
 class Interrupted(BaseException):
@@ -74,7 +72,7 @@ class Watchdog:
     def note_progress(self) -> None:
         self._deadline = time.monotonic() + self._seconds
 
-    def run(self, work: Callable[[], T]) -> T:
+    def run[T](self, work: Callable[[], T]) -> T:
         """Return the result of `work`. Python lets no thread but the main one be interrupted.
 
         Raises:
@@ -120,7 +118,7 @@ class Watchdog:
             pause = max(pause / 2, MIN_REPEAT_SECONDS)
 
 
-def _interruptible(work: Callable[[], T]) -> T:
+def _interruptible[T](work: Callable[[], T]) -> T:
     """An interruption is raised only below this function, so it cannot hit the watchdog's own cleanup."""
     return work()
 

@@ -79,7 +79,7 @@ class Command(NamedTuple):
     def _fits(self, key: str, text: str) -> bool:
         try:
             value = yaml.safe_load(text)
-        except (yaml.YAMLError, ValueError, RecursionError):  # ValueError: a date that does not exist
+        except yaml.YAMLError, ValueError, RecursionError:  # ValueError: a date that does not exist
             value = text
         _, unfit, _ = collect(self.config, nested(self.config, {key: value}))
         return not unfit

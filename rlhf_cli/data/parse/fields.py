@@ -182,7 +182,7 @@ class Fields(rows.Row):
             raise self._wrong(name, "ambiguous: the comma may mark thousands or decimals; use a decimal point", value)
         try:
             number = float(written.replace(",", ".") if DECIMAL_COMMA.fullmatch(written) else value)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             raise self._wrong(name, "not a number", value) from None
         if not math.isfinite(number):
             raise self._wrong(name, "not a finite number", value)

@@ -451,7 +451,7 @@ def _call_arguments(function: dict[str, Any]) -> Any:
     arguments: Any = next((function[key] for key in ARGUMENT_KEYS if function.get(key)), {})
     try:
         parsed = json.loads(arguments) if isinstance(arguments, str) else arguments
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         parsed = None
     if not isinstance(parsed, dict) or not _can_dump(parsed):
         raise BadMessage("tool arguments that are not a JSON object", f"got {arguments!r:.80}")
@@ -461,6 +461,6 @@ def _call_arguments(function: dict[str, Any]) -> Any:
 def _can_dump(value: Any) -> bool:
     try:
         json.dumps(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

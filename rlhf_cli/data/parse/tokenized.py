@@ -119,7 +119,7 @@ def _integers(fields: Fields, name: str, length: int | None = None) -> np.ndarra
         raise RowError(fields.source, f"field {name!r} is incomplete", advice)
     try:
         numbers = _whole_numbers(_printed_items(value) if isinstance(value, str) else value)
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         raise RowError(fields.source, f"field {name!r} is not a list of integers", f"got {value!r:.60}") from None
     if length is not None and len(numbers) != length:
         detail = f"{len(numbers)} values for {length} tokens"

@@ -123,7 +123,7 @@ def load_entry(entry: Path) -> Entry | None:
             column = np.memmap(file, file.suffix[1:], "r") if size else np.zeros(0, file.suffix[1:])
             parts.setdefault(file.parent.name, {})[file.stem] = column
         return info["info"], parts
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

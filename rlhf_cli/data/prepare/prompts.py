@@ -328,7 +328,7 @@ def cached_table(entry: Path) -> tuple[StoredPrompts, TableInfo] | None:
     try:
         info = TableInfo(**json.loads(found[1][entry.name][Path(TABLE_INFO_FILE).stem].tobytes()))
         return StoredPrompts(MappedFile(entry / TABLE_FILE), entry), info
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rlhf_cli import __version__
 from rlhf_cli.data.prepare import cache
@@ -14,8 +14,8 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.folders import folder_splits, held_out_splits
 from rlhf_cli.errors import CheckpointError
 
-PreparedT = TypeVar("PreparedT", PreparedText, PreparedComparisons, PreparedPrompts)
-Prepare = Callable[[Any], PreparedT]  # takes the data options
+type Prepared = PreparedText | PreparedComparisons | PreparedPrompts
+type Prepare[PreparedT: Prepared] = Callable[[Any], PreparedT]  # takes the data options
 
 
 class Record(NamedTuple):
@@ -50,7 +50,7 @@ def parser_version() -> str:
     return f"{__version__}/{cache.READING}"
 
 
-def record_of(prepared: PreparedT, run_digest: str, options: dict[str, Any]) -> Record:
+def record_of(prepared: Prepared, run_digest: str, options: dict[str, Any]) -> Record:
     entry = prepared.entry.name if prepared.entry else None
     return Record(run_digest, parser_version(), prepared.digest, entry, prepared.info, options)
 

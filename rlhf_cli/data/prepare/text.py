@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -41,7 +41,6 @@ from rlhf_cli.options.schema.options import AutoLength, known_length
 
 CACHE_VERSION = 1  # of the columns in an entry
 
-RowsT = TypeVar("RowsT", TokenRows, ComparisonRows)
 Writer = Callable[[Path, list[Source], list[Source], bool], dict[str, Any]]
 
 
@@ -237,7 +236,7 @@ class Loaded(NamedTuple):
         return self.entry.name.partition("-")[0]
 
 
-def load_tokens(
+def load_tokens[RowsT: (TokenRows, ComparisonRows)](
     data: TrainingSourceConfig,
     identity: dict[str, Any],
     template: Template,
@@ -292,7 +291,9 @@ def load_tokens(
     return Loaded(train, evaluation, info | {"sources": infos}, entry)
 
 
-def _with_row_weights(train: RowsT, weights: np.ndarray, column: str, report: Report) -> RowsT:
+def _with_row_weights[RowsT: (TokenRows, ComparisonRows)](
+    train: RowsT, weights: np.ndarray, column: str, report: Report
+) -> RowsT:
     """Attach and report the loss weights (N,). Rows of weight 0 count in the split, but are in no batch."""
     weighted = replace(train, weights=weights, repeats=train.repeats * (weights > 0))
     summary = f"{weights.min():g} to {weights.max():g}; {(weights == 0).sum():,} of weight 0 are skipped"

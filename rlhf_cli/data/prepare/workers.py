@@ -17,7 +17,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from multiprocessing.context import ForkContext, ForkProcess
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.errors import RunFailed
@@ -29,8 +29,6 @@ MAX_SIZE_IN_FLIGHT = 1 << 28  # matters only for chunks that hold a whole large 
 GC_THRESHOLD = 20_000  # allocations between collections; the default of 700 scans each chunk many times
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
-Chunk = TypeVar("Chunk")
-Result = TypeVar("Result")
 
 _function: Callable[[Any], Any]  # set in a worker only
 
@@ -44,7 +42,7 @@ def available_cores() -> int:
     return cores
 
 
-def map_chunks(
+def map_chunks[Result, Chunk](
     function: Callable[[Any], Result],
     chunks: Iterator[Chunk],
     argument: Callable[[Chunk], Any],
@@ -89,7 +87,7 @@ class _WorkerContext(ForkContext):
     Process = _Worker
 
 
-def _map_in_workers(
+def _map_in_workers[Result, Chunk](
     function: Callable[[Any], Result],
     chunks: Iterator[Chunk],
     argument: Callable[[Chunk], Any],

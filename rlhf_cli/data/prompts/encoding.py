@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -104,7 +104,7 @@ def _to_arrow(value: Any) -> list[Any]:
         return ["duration", pyarrow.scalar(value, pyarrow.duration("ns")).value]
     if isinstance(value, datetime):
         unit = "us" if type(value) is datetime else "ns"
-        zone = "+00:00" if value.tzinfo is timezone.utc else pyarrow.scalar(value).type.tz
+        zone = "+00:00" if value.tzinfo is UTC else pyarrow.scalar(value).type.tz
         return ["timestamp", pyarrow.scalar(value, pyarrow.timestamp(unit, zone)).value, unit, zone]
     raise UnknownType(type(value).__name__)
 

@@ -147,7 +147,7 @@ def _declared_splits(folder: Path, config: str | None, warn: Warn) -> Splits | N
         configs = {str(entry["config_name"]): entry for entry in parse_yaml(header[1], card)["configs"]}
         name = config or _default_config(configs)
         splits = _config_splits(folder, configs[name], warn) if name in configs else {}
-    except (TypeError, KeyError, AttributeError):
+    except TypeError, KeyError, AttributeError:
         return None  # older cards list only the names
     if any(splits.values()):
         return splits

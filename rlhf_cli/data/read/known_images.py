@@ -67,7 +67,7 @@ class KnownImages:
         try:
             self._file.parent.mkdir(parents=True, exist_ok=True)
             database = sqlite3.connect(self._file, timeout=LOCK_WAIT_SECONDS, check_same_thread=False)
-        except (OSError, sqlite3.Error):
+        except OSError, sqlite3.Error:
             return None
         with suppress(sqlite3.Error):  # `get` notices
             database.execute("CREATE TABLE IF NOT EXISTS files (path PRIMARY KEY, status, digest, width, height)")

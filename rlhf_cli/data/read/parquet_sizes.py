@@ -46,7 +46,7 @@ def _longest_entry(file: Path, metadata: Any, group_number: int, column: int) ->
         path = metadata.schema.column(column).path
         try:
             values = next(table.iter_batches(1, [group_number], [path], use_threads=False)).column(0)
-        except (StopIteration, pyarrow.ArrowException):  # reading the rows reports a corrupt file
+        except StopIteration, pyarrow.ArrowException:  # reading the rows reports a corrupt file
             return None
     while pyarrow.types.is_nested(values.type):
         values = values.field(0) if pyarrow.types.is_struct(values.type) else values.values

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -16,8 +16,6 @@ BOUNDARY_CHARS = 8  # on each side of a position, to find out whether a token sp
 CONTEXT_CHARS = 48  # enough to hold the last special token before a segment
 # Two Unicode noncharacters, which stand where no token may span, and are not encoded themselves.
 TOKEN_BREAK = "\ufdd0\ufdef"
-
-T = TypeVar("T")
 
 
 def text_encoder(tokenizer: Any) -> Callable[[list[str]], list[list[int]]]:
@@ -105,7 +103,7 @@ def boundary_check(tokenizer: Any, jinja: str) -> BoundaryCheck:
     return is_token_boundary
 
 
-def in_parts(items: Iterable[T], size: Callable[[T], int], enough: int) -> Iterator[list[T]]:
+def in_parts[T](items: Iterable[T], size: Callable[[T], int], enough: int) -> Iterator[list[T]]:
     """All items in their order, so many at a time that their sizes together are enough."""
     part: list[T] = []
     total = 0

@@ -227,7 +227,7 @@ def _find_activation(plain: Method, formula: Method, width: int, dtype: torch.dt
         if not torch.equal(state, torch.get_rng_state()):  # it has dropout
             return None
     for activation in ACTIVATIONS:
-        if all(map(_is_same, (formula(sample, activation) for sample in samples), expected)):
+        if all(map(_is_same, (formula(sample, activation) for sample in samples), expected, strict=True)):
             return activation
     return None
 
@@ -292,7 +292,7 @@ def _rope_site(attention: nn.Module, calls: Sequence[RopeCall | None]) -> Site |
         plain = partial(_own_rope(forward), **options)
         sample = list(_samples(call.inputs))
         found = forwards.apply_rope(*sample, **options, rotate=fused.rotation_formula)
-        if not all(map(_is_same, as_list(found), as_list(plain(*sample)))):
+        if not all(map(_is_same, as_list(found), as_list(plain(*sample)), strict=True)):
             return None
         checks.append(Check(call, call.inputs, plain, partial(forwards.apply_rope, **options)))
     method = forwards.with_rope(forward, forwards.apply_rope)

@@ -138,7 +138,7 @@ def literal(text: str) -> Any:
             tree = ast.parse(text.strip(), mode="eval")
         value = ast.literal_eval(tree)
         as_json = json.loads(json.dumps(value))
-    except (ValueError, SyntaxError, TypeError, MemoryError):  # the parser's stack overflow is a MemoryError
+    except ValueError, SyntaxError, TypeError, MemoryError:  # the parser's stack overflow is a MemoryError
         return text
     for node in ast.walk(tree):
         if isinstance(node, ast.Dict):

@@ -80,6 +80,6 @@ def _candidates(renderer: Renderer, tokenizer: Any, probe: str, end: str) -> Ite
         frame = renderer.frame
         try:
             format = template_format(template, probe + end, frame.generation_prompt + frame.lead + frame.closing + end)
-        except (ValueError, LookupError):
+        except ValueError, LookupError:
             return
         yield format._replace(blocks=declared or blocks)

@@ -330,7 +330,7 @@ def probe_head(
     with torch.no_grad(), forward_replaced(body, backbone_forward), forward_replaced(head, head_forward):
         try:
             logits = type(model).forward(model, input_ids=ids, use_cache=False).logits.float().cpu()
-        except (AttributeError, TypeError, RuntimeError, LookupError):
+        except AttributeError, TypeError, RuntimeError, LookupError:
             return None
     return (given[0], logits) if len(given) == 1 else None
 

@@ -95,7 +95,7 @@ def _equals(eager: Callable[..., Any], has_sinks: bool, has_cap: bool) -> bool:
     arguments = {"scaling": 0.7, "s_aux": sinks if has_sinks else None, "softcap": 2.0 if has_cap else None}
     try:
         expected, _ = eager(layer, query, key, value, query.new_full((1, 1, 5, 5), -torch.inf).triu(1), **arguments)
-    except (AttributeError, TypeError):  # it has further inputs
+    except AttributeError, TypeError:  # it has further inputs
         return False
     return torch.allclose(layer_formula(arguments).rows(query, key, value), expected, atol=TOLERANCE)
 

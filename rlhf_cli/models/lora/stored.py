@@ -10,7 +10,7 @@ import pickle
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from peft import PeftConfig
@@ -39,7 +39,6 @@ NESTED_DECODER = re.compile(rf"^{re.escape(PREFIX)}(model\.(language|text)_model
 NESTED_LM = PREFIX + "language_model."  # a complete causal LM with its head, as in Llama 4
 LM_HEAD = re.compile(r"(lm_head|embed_out)\.")
 REPEATABLE = ("pissa", "olora", "loftq")  # values of init_lora_weights that change the base alike in each load
-T = TypeVar("T")
 
 
 def adapter_settings(folder: Path) -> Any:
@@ -122,7 +121,7 @@ def text_only_names(base: PreTrainedModel, names: Iterable[str]) -> dict[str, st
     return {name: _with_prefix(name, prefixes) for name in names if name.startswith(tuple(prefixes))}
 
 
-def without_duplicates(base: PreTrainedModel, tensors: Mapping[str, T]) -> dict[str, T]:
+def without_duplicates[T](base: PreTrainedModel, tensors: Mapping[str, T]) -> dict[str, T]:
     """Of tensors that are stored under two names (see `text_only_names`), keep the name that fits `base`."""
     unwanted = set()
     for name in tensors:

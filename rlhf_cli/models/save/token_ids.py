@@ -129,7 +129,7 @@ def write_generation_config(
             copy_files(base, directory, [GENERATION_CONFIG])
     try:
         json.loads(path.read_bytes())
-    except (FileNotFoundError, ValueError):  # transformers ignores a corrupt file, too
+    except FileNotFoundError, ValueError:  # transformers ignores a corrupt file, too
         path.write_text((loaded or GenerationConfig()).to_json_string(), encoding="utf-8")
         with edited(path) as settings:
             settings["use_cache"] = True

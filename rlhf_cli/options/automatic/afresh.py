@@ -36,7 +36,7 @@ def resolve_afresh(requested: Any, record: Record) -> dict[str, Any]:
         try:
             choice = rule.choose(inputs)
             chosen = choice.values if choice else {}
-        except (NotMeasured, ConfigError):  # a new run would report that error
+        except NotMeasured, ConfigError:  # a new run would report that error
             chosen = record.values_of(rule)
             unknown += [key for key in unset if key not in chosen]
         values |= {key: chosen[key] for key in unset if key in chosen}

@@ -99,5 +99,5 @@ def from_json(stored: Any) -> Lines:
     """Read stored lines. Releases up to 0.6.0 have none, and no run depends on a damaged one."""
     try:
         return {line["rule"]: ChosenValues(dict(line["values"]), str(line["reason"])) for line in stored}
-    except (TypeError, KeyError, ValueError):
+    except TypeError, KeyError, ValueError:
         return {}

@@ -35,7 +35,7 @@ def read_chosen(run_dir: Path) -> Chosen | None:
     try:
         stored = json.loads((run_dir / CHOICES).read_bytes())["automatic"]
         return Chosen(from_json(stored["lines"]), dict(stored["replaced"]), stored["is_grpo"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

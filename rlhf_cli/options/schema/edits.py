@@ -5,9 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
-ConfigT = TypeVar("ConfigT")
 Keys = tuple[Any, ...]  # the path to a nested value; a key of a free-form mapping may contain dots
 
 
@@ -59,7 +58,7 @@ def value_at(values: Any, keys: Sequence[Any]) -> Any:
     try:
         for name in keys:
             values = values[int(name) if is_index(name) and isinstance(values, list) else name]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return ABSENT
     return values
 
@@ -68,7 +67,7 @@ def contains(values: Any, keys: Sequence[Any]) -> bool:
     return value_at(values, keys) is not ABSENT
 
 
-def with_values(config: ConfigT, options: Mapping[str, Any]) -> ConfigT:
+def with_values[ConfigT](config: ConfigT, options: Mapping[str, Any]) -> ConfigT:
     """Return a typed config with these values, by full key."""
     result: Any = config
     for key, value in options.items():
@@ -94,7 +93,7 @@ def option_in(values: Any, key: str) -> Any:
     return values
 
 
-def frozen(config: ConfigT) -> ConfigT:
+def frozen[ConfigT](config: ConfigT) -> ConfigT:
     """Return a copy that rejects assignments, in all of its sections."""
     original: Any = config
     values = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}

@@ -355,7 +355,7 @@ def _build(cls: Any, values: Any, prefix: str, problems: list[Problem], root: ty
             limits = fields[name].metadata["limits"]
             try:
                 fitting[name] = _convert(value, hint, limits)
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 allowed = f"got {value!r}; allowed: {describe_type(hint, limits)}"
                 problems.append(Problem(key, removal_of(key, value) or allowed))
     return cls(**fitting)

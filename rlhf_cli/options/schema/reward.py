@@ -401,7 +401,7 @@ class ScorePlan(NamedTuple):
         return self.missing_eos.lower() == "last"
 
     @property
-    def for_evaluation(self) -> "ScorePlan":
+    def for_evaluation(self) -> ScorePlan:
         """The plan by which a run's policies are measured. Ranking truncated responses last acts only in training."""
         return self._replace(missing_eos="none") if self.ranks_truncated_last else self
 

@@ -93,7 +93,7 @@ def stream_responses(path: Path, on_corrupt: Callable[[int], None] = lambda numb
         for number, line in enumerate((line for line in file if line.endswith(b"\n")), start=1):
             try:
                 row = json.loads(line)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 row = None
             if not (isinstance(row, dict) and isinstance(row.get("response"), str | list)):
                 on_corrupt(number)

@@ -129,7 +129,7 @@ def _call_cases(function: str, pairs: list[tuple[Any, Any]]) -> Cases:
     try:  # LiveCodeBench: one JSON value per line
         inputs = [[load_json(line) for line in given.split("\n") if line.strip()] for given, _ in pairs]
         return Cases(function, inputs, [load_json(expected) for _, expected in pairs])
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         raise BadTests(f"the cases for {function} are neither lists of arguments nor lines of JSON") from None
 
 

@@ -32,7 +32,7 @@ def _matches(cases: Cases, number: int, output: bytes, is_real: bool) -> bool:
     try:
         value = json.loads(output, parse_int=Decimal)  # `int` has a limit on digits
         return same_value(value, expected, is_real) or (cases.is_wrapped and same_value(value, expected[0], is_real))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 
@@ -55,7 +55,7 @@ def same_text(output: str, expected: str, is_real: bool = False) -> bool:
     wanted = expected.split()
     tokens = output.split(maxsplit=len(wanted))
     same = partial(_same_token, is_real=is_real)
-    return tokens == wanted or (len(tokens) == len(wanted) and all(map(same, tokens, wanted)))
+    return tokens == wanted or (len(tokens) == len(wanted) and all(map(same, tokens, wanted, strict=True)))
 
 
 def _same_token(token: str, expected: str, is_real: bool) -> bool:
@@ -76,7 +76,7 @@ def same_value(value: Any, expected: Any, is_real: bool = False) -> bool:
     """Python's `==` on JSON values, with the tolerance for real numbers. `is_real`: the problem has real answers."""
     if isinstance(expected, list | tuple):
         same = partial(same_value, is_real=is_real)
-        return isinstance(value, list) and len(value) == len(expected) and all(map(same, value, expected))
+        return isinstance(value, list) and len(value) == len(expected) and all(map(same, value, expected, strict=True))
     if isinstance(expected, dict):
         expected = {str(key): item for key, item in expected.items()}
         has_keys = isinstance(value, dict) and value.keys() == expected.keys()

@@ -281,7 +281,7 @@ class FunctionSource:
         """Make calls that have `num_responses` each."""
         try:
             return call_in_time(calls, num_responses, self.config.timeout, self._who, self.key)
-        except (Overdue, StopRequested):
+        except Overdue, StopRequested:
             raise
         except (Exception, SystemExit) as error:  # sys.exit() would end the rank as if all were well
             if cause := out_of_memory(error):
@@ -511,7 +511,7 @@ class FunctionSource:
     def _observe(self, name: str, value: Any) -> None:
         try:
             values = torch.as_tensor(value, dtype=torch.float64)
-        except (TypeError, ValueError, RuntimeError):  # verl's functions also return strings, such as the prediction
+        except TypeError, ValueError, RuntimeError:  # verl's functions also return strings, such as the prediction
             return
         total = values.sum().item()
         if values.numel() and math.isfinite(total):

@@ -143,7 +143,7 @@ def read_verdict(reply: str, field: str | None) -> str | None:
 def _object_of(text: str) -> dict[str, Any]:
     try:
         value = json.loads(CODE_FENCE.sub("", text.strip()), strict=False)  # a reason may have line breaks
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return value if isinstance(value, dict) else {}
 

@@ -138,7 +138,7 @@ class VllmClient:
             self._is_awake = True
             try:
                 yield
-            except (StopRequested, RlhfError):  # on all ranks, which may now need the memory to save a checkpoint
+            except StopRequested, RlhfError:  # on all ranks, which may now need the memory to save a checkpoint
                 self._sleep()
                 raise
             self._sleep()

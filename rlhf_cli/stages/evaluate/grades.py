@@ -42,7 +42,7 @@ def grade_responses(
 def with_grades(rows: Iterable[Row], grades: Sequence[Grade], candidates: Sequence[Candidate]) -> Iterator[Row]:
     """Add the grades to the rows of responses.jsonl. Without any, add the benchmarks for a later `rlhf score`."""
     if grades:
-        return map(with_grade, rows, grades)
+        return map(with_grade, rows, grades, strict=True)
     first = candidates[0]
     benchmarks = prompt_benchmarks(first.questions.prompts, first.questions.info)
     per_prompt = len(candidates) * len(first.samples) // len(benchmarks)

@@ -171,7 +171,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
         rows.append(describe_judging(config, questions[0]))
     display = Display(sys.stdout, "none", "evaluate")
     display.table("rlhf evaluate --dry-run: nothing was started", rows)
-    candidates = list(map(Candidate, models, questions))
+    candidates = list(map(Candidate, models, questions, strict=True))
     for candidate, own, (_, trial) in zip(candidates, questions, trials, strict=True):
         candidate.set_samples(placeholder_samples(config.reward.sources, own.prompts, own.format, trial))
     show_inputs(display, WITH_PLACEHOLDER, model_inputs(config, rewards.sources, candidates))
@@ -212,7 +212,7 @@ def policy_models(config: EvaluateConfig) -> list[ReadModelConfig]:
 def open_candidates(run: Run[EvaluateConfig], config: EvaluateConfig) -> list[Candidate]:
     """The policies with their prompts. Rank 0 only."""
     models = [replace(model, revision=commit_of(model, run.run_dir)) for model in policy_models(config)]
-    return list(map(Candidate, models, read_common(models, config, run.say)))
+    return list(map(Candidate, models, read_common(models, config, run.say), strict=True))
 
 
 def read_common(

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.notices import notify
@@ -33,8 +33,6 @@ from rlhf_cli.training.run.partial import Progress, source_keys
 from rlhf_cli.training.run.session import Run
 
 PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together, few enough to lose with a kill
-
-T = TypeVar("T")
 
 
 class Survey(NamedTuple):
@@ -171,7 +169,7 @@ def score_parts(
     run.raise_if_stop_requested()
 
 
-def in_parts(
+def in_parts[T](
     rows: Iterable[tuple[T, list[ScoredText]]], size: int, whole_groups: bool
 ) -> Iterator[list[tuple[T, list[ScoredText]]]]:
     """Parts of `size` rows. With `whole_groups` a part also takes the following rows that have its last prompt."""

@@ -67,7 +67,7 @@ def _fits_with_lora(search: Search) -> bool:
     try:
         schema.check(config)
         return replace(search, workload=search.workload.with_config(config), config=config).can_fit()
-    except (ConfigError, ModelError):
+    except ConfigError, ModelError:
         return False
 
 
@@ -120,5 +120,5 @@ def _fits(search: Search, changes: Sequence[Change]) -> bool | None:
     try:
         schema.check(search.config)
         return search.can_fit()
-    except (ConfigError, ModelError):
+    except ConfigError, ModelError:
         return None

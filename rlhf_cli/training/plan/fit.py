@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 from transformers import PretrainedConfig
@@ -22,8 +22,6 @@ LENGTH_DEPENDENT = ("activations", "head", "KV cache", "logits", "prefill")
 ACTIVATION_MARGIN = 0.1  # added to the estimated activations where they are chosen to fill a GPU
 NOTHING_FITS = "it does not fit with any overrides that leave the result unchanged"
 
-Arguments = ParamSpec("Arguments")
-ResultT = TypeVar("ResultT")
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +32,7 @@ class Memo:
     def __init__(self) -> None:
         self._results: dict[tuple[object, str], Any] = {}
 
-    def call(
+    def call[**Arguments, ResultT](
         self, function: Callable[Arguments, ResultT], *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> ResultT:
         """Call a pure function unless it was called with arguments of the same `repr`, and the same architectures."""
@@ -57,7 +55,7 @@ def planned_gpu_bytes(for_gpu: bool) -> int | None:
     return gpu_bytes() or (PLANNED_GPUS[-1] if for_gpu else None)
 
 
-def check_on_all_ranks(check: Callable[[int], ResultT], ranks: Ranks) -> ResultT | None:
+def check_on_all_ranks[ResultT](check: Callable[[int], ResultT], ranks: Ranks) -> ResultT | None:
     """If the ranks have GPUs, call `check` with the smallest GPU's size; see `plan_on_main`."""
     if ranks.device.type != "cuda":
         return None
@@ -65,7 +63,7 @@ def check_on_all_ranks(check: Callable[[int], ResultT], ranks: Ranks) -> ResultT
     return plan_on_main(partial(check, smallest), ranks)
 
 
-def plan_on_main(plan: Callable[[], ResultT], ranks: Ranks) -> ResultT | None:
+def plan_on_main[ResultT](plan: Callable[[], ResultT], ranks: Ranks) -> ResultT | None:
     """Call `plan` on rank 0, and return its result or raise its error on all ranks; None if it cannot estimate."""
     problems: list[Problem] = []
     failure: ModelError | RunFailed | None = None

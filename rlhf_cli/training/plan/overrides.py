@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from rlhf_cli.common.bundled import conf_dir
 from rlhf_cli.common.files import read_yaml
@@ -26,7 +26,6 @@ TENSOR_PARALLEL = "generation.vllm.tensor_parallel"
 OFFLOAD_TRAINER = "generation.vllm.offload_trainer"
 MAX_GROUP = 8  # ranks that split a row; more would span nodes
 
-ConfigT = TypeVar("ConfigT", bound=TrainingConfig)
 Overrides = dict[str, Any]
 
 
@@ -74,14 +73,14 @@ def as_arguments(overrides: Mapping[str, Any]) -> str:
     return " ".join(f"{key}={'null' if value is None else str(value).lower()}" for key, value in overrides.items())
 
 
-def with_overrides(config: ConfigT, overrides: Mapping[str, Any]) -> ConfigT:
+def with_overrides[ConfigT: TrainingConfig](config: ConfigT, overrides: Mapping[str, Any]) -> ConfigT:
     """Return a copy of the config with these values. The key `deepspeed` selects a group."""
     for key, value in overrides.items():
         config = with_values(config, {key: _with_group(config.deepspeed, value) if key == DEEPSPEED else value})
     return config
 
 
-def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
+def with_micro_batch[ConfigT: TrainingConfig](config: ConfigT, world_size: int) -> ConfigT:
     """Return the config with the rows per pass from which a plan starts, if train.micro_batch_size is unset."""
     if not isinstance(config.train.micro_batch_size, Unset):
         return config

@@ -263,7 +263,7 @@ class Search:
             try:
                 schema.check(with_overrides(self.config, layout))
                 plan = self._plan(layout | least)
-            except (ConfigError, ModelError):
+            except ConfigError, ModelError:
                 continue
             if plan.needs.host <= max(first.needs.host, self.hardware.host_bytes):
                 yield plan

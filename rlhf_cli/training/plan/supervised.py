@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
@@ -65,8 +65,6 @@ from rlhf_cli.training.run.saving.schedule import num_kept
 from rlhf_cli.training.run.session import Run
 
 Rows = list[tuple[str, str]]
-
-SupervisedT = TypeVar("SupervisedT", bound=SupervisedConfig)
 
 
 def dry_run(
@@ -130,7 +128,7 @@ def data_facts(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset,
     }
 
 
-def with_rows_per_pass(config: SupervisedT, world_size: int) -> SupervisedT:
+def with_rows_per_pass[SupervisedT: SupervisedConfig](config: SupervisedT, world_size: int) -> SupervisedT:
     """Return the config from which a plan starts. Only an unset micro-batch size leaves the tokens to the plan."""
     train = config.train
     if isinstance(train.micro_batch_size, Unset):
@@ -141,7 +139,9 @@ def with_rows_per_pass(config: SupervisedT, world_size: int) -> SupervisedT:
     return overrides.with_overrides(config, {overrides.TOKENS: tokens, overrides.ROWS: rows})
 
 
-def plan_memory(config: SupervisedT, bundle: TokenizerBundle, data: Dataset, run: Run[SupervisedT]) -> SupervisedT:
+def plan_memory[SupervisedT: SupervisedConfig](
+    config: SupervisedT, bundle: TokenizerBundle, data: Dataset, run: Run[SupervisedT]
+) -> SupervisedT:
     """Return the config with its memory plan, and name missing GPU kernels; see `plan_run`."""
     config = with_rows_per_pass(config, run.ranks.world_size)
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
@@ -55,11 +55,10 @@ from rlhf_cli.training.rl.scoring import CollectingFailed
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.session import Run
 
-StateT = TypeVar("StateT", bound=RlState)
 GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]
 
 
-class IterationLoop(Generic[StateT]):
+class IterationLoop[StateT: RlState]:
     """Runs the iterations of a stage, and holds what they work with. All ranks create it together.
 
     startup.py has the steps that come before `train`.
@@ -153,7 +152,7 @@ class IterationLoop(Generic[StateT]):
                 self._add_time("other")
             except StopRequested:
                 stopped = True
-            except (CollectingFailed, JobFailed):
+            except CollectingFailed, JobFailed:
                 if state.iteration:  # what failed, a server for one, may come back
                     self.checkpointer.before_failure()
                 if self.log is not None:

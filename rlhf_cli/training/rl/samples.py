@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain, groupby
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.lazy_map import LazyMap
@@ -31,8 +31,6 @@ SHOWN_CHARS = 240  # of a prompt's end and a response in a table
 SHOWN = {"score": "score", "rank": "rank", "kl": "KL"}
 GROUPS_AT_ONCE = 128  # every rank holds the serialized rows of this many groups
 
-T = TypeVar("T")
-
 
 def consecutive_groups(groups: Sequence[int]) -> list[list[int]]:
     """The indices of the responses in each group, given the group of each response."""
@@ -40,7 +38,7 @@ def consecutive_groups(groups: Sequence[int]) -> list[list[int]]:
 
 
 @contextmanager
-def serialized_by_ranks(serialize: Callable[[list[int]], T], groups: Sequence[list[int]]) -> Iterator[Iterator[T]]:
+def serialized_by_ranks[T](serialize: Callable[[list[int]], T], groups: Sequence[list[int]]) -> Iterator[Iterator[T]]:
     """Yield a stream with `serialize` of each group, for rank 0 to write. The ranks divide the work.
 
     All ranks enter, and use no other collective inside. An error of `serialize` must not be caught inside.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
@@ -38,8 +36,6 @@ from rlhf_cli.training.run.model.teacher_prompts import open_teacher_prompts
 from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.session import Run
 
-ConfigT = TypeVar("ConfigT", bound=RlConfig)
-
 
 def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
     """Load the tokenizer and the prompts, and record them in the manifest. All ranks call it."""
@@ -57,7 +53,7 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
     return for_data(bundle, prompts, config), prompts
 
 
-def start_models(
+def start_models[ConfigT: RlConfig](
     config: ConfigT,
     bundle: TokenizerBundle,
     prompts: PreparedPrompts,
@@ -133,7 +129,7 @@ def open_generator(models: Models, prompts: PreparedPrompts) -> SampleGenerator:
     return SampleGenerator(models, prompts.train, episodes)
 
 
-def try_models(generator: SampleGenerator, longest: int, run: Run[ConfigT]) -> ConfigT:
+def try_models[ConfigT: RlConfig](generator: SampleGenerator, longest: int, run: Run[ConfigT]) -> ConfigT:
     """Try the largest training pass, and generate responses to choose their maximum length if that is unset.
 
     Returns:

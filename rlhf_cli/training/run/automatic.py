@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.environment.toolbox import with_environment_reward
@@ -35,8 +35,6 @@ from rlhf_cli.store.stored_heads import stored_moments
 TITLE = "automatic values"
 NEW_MODEL_CONTEXT = 1024  # of model.init=scratch without model.arch.max_positions
 
-ConfigT = TypeVar("ConfigT", bound=schema.StageConfig)
-
 
 def read_history(config: Any, chosen: Chosen | None, resumed: Path | None) -> dict[str, Any]:
     """Return the arguments of `Resolver` that come from a run's earlier starts and from its parent."""
@@ -59,7 +57,9 @@ def read_parent(config: Any) -> Parent | None:
     return Parent(parent.located_config(values), Record.of(parent.manifest), changed)
 
 
-def apply_phase(resolver: Resolver, phase: Phase, config: ConfigT, facts: Facts) -> ConfigT:
+def apply_phase[ConfigT: schema.StageConfig](
+    resolver: Resolver, phase: Phase, config: ConfigT, facts: Facts
+) -> ConfigT:
     """Return the config with the values of a phase. Raises ConfigError if other options contradict them."""
     values = resolver.resolve(phase, facts)
     for key in values.keys() & {RESPONSE, ROLLOUT_BATCH}:  # they limit generation.min_new_tokens and ppo.kl_horizon
@@ -67,7 +67,7 @@ def apply_phase(resolver: Resolver, phase: Phase, config: ConfigT, facts: Facts)
     return with_values(config, values)
 
 
-def start_dry_run(config: ConfigT) -> tuple[ConfigT, Resolver]:
+def start_dry_run[ConfigT: schema.StageConfig](config: ConfigT) -> tuple[ConfigT, Resolver]:
     """Apply `Phase.START` as a run would, without writing anything."""
     command = planned_command.get(PlannedCommand())
     resumed = command.resumed if schema.STAGES[config.stage].trains else None  # the others measure a new input again

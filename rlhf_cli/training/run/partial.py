@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import KEPT, kept_with, notify
@@ -27,8 +27,6 @@ from rlhf_cli.training.run.session import Run
 
 MADE = "made.json"
 FIRST_CODE = "code.json"  # in PARTS, see `code_key`
-
-T = TypeVar("T")
 
 
 def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
@@ -100,7 +98,7 @@ def source_keys(run: Run, paths: Sequence[str | None]) -> list[str]:
     return [input_digest(run, path) + code_key(run, f"reward.sources[{i}].path") for i, path in enumerate(paths)]
 
 
-def once(run: Run, made_from: Any, make: Callable[[], T]) -> T:
+def once[T](run: Run, made_from: Any, make: Callable[[], T]) -> T:
     """What `make` returns, plain values, the same on every rank; an earlier start may have made it. All ranks call it.
 
     made_from: see open_unfinished; what else was made stays.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from rlhf_cli.data.read.sources import with_recorded_commits
 from rlhf_cli.distributed.ranks import Ranks, broadcast_object
@@ -12,8 +12,6 @@ from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import read_config
 from rlhf_cli.store.artifacts import is_hub_id
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-
-T = TypeVar("T")
 
 
 def with_commits(config: Any, run_dir: Path, ranks: Ranks) -> Any:
@@ -34,7 +32,7 @@ def inherit_commits(run_dir: Path, parent: Path) -> None:
     update_manifest(run_dir, commits=(read_manifest(parent).get("commits") or {}) | read_manifest(run_dir)["commits"])
 
 
-def pinned(model: T, run_dir: Path, ranks: Ranks) -> T:
+def pinned[T](model: T, run_dir: Path, ranks: Ranks) -> T:
     """The settings of a model with the revision of commit_of. All ranks call it."""
     revision = broadcast_object(commit_of(model, run_dir) if ranks.is_main else None)
     return cast(T, replace(cast(Any, model), revision=revision))

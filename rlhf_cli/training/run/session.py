@@ -8,10 +8,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any
 
 import torch.distributed as dist
-from typing_extensions import TypeVar
 
 from rlhf_cli.common import notices
 from rlhf_cli.common.notices import notify
@@ -56,12 +55,11 @@ from rlhf_cli.training.run.edited_code import read_code
 from rlhf_cli.training.run.out_of_memory import Failures, record_failure
 from rlhf_cli.training.run.revisions import inherit_commits, with_commits
 
-ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)
 TrainingConfig = SupervisedConfig | RlConfig
 
 
 @dataclass
-class Run(Generic[ConfigT]):
+class Run[ConfigT: StageConfig = StageConfig]:
     """A run as one rank sees it.
 
     Attributes:
@@ -252,7 +250,9 @@ class Run(Generic[ConfigT]):
         return {}
 
 
-def as_rank(work: Callable[[ConfigT, Run[ConfigT]], object]) -> Callable[[Any, Path, RankProcess], None]:
+def as_rank[ConfigT: StageConfig](
+    work: Callable[[ConfigT, Run[ConfigT]], object],
+) -> Callable[[Any, Path, RankProcess], None]:
     """Wrap a stage's work in the setup and teardown of the process group."""
 
     def run(config: Any, run_dir: Path, process: RankProcess) -> None:

@@ -32,7 +32,7 @@ from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.reporting.closing import describe_metrics
 from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, logged_without_evaluation, measured_peak_flops
 from rlhf_cli.store.layout import LAST_MODEL
-from rlhf_cli.training.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
+from rlhf_cli.training.plan.supervised import RowSizes, data_facts, plan_memory
 from rlhf_cli.training.run.data.images import check_image_inputs, for_data
 from rlhf_cli.training.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
 from rlhf_cli.training.run.data.reparse import count_data_changes
@@ -63,7 +63,7 @@ SUMMARY = (
 )
 
 
-def prepare_run(
+def prepare_run[SupervisedT: SupervisedConfig](
     config: SupervisedT, run: Run[SupervisedT], add_rows: AddRows | None = None
 ) -> tuple[SupervisedT, TokenizerBundle, Any]:
     """Load the data, derive the unset options from it, and choose the memory plan. Must be called on all ranks.

@@ -129,8 +129,8 @@ def test_gae_and_whitening_as_the_options_say() -> None:
         rewards, values, keep, torch.arange(3), config("gae", gamma=0.7, lam=0.9, **options)
     )
     usual, scaled = (compute_gae(r, values, keep, 0.7, 0.9) for r in (rewards, whiten(rewards, keep, shift_mean=False)))
-    assert all(map(torch.equal, compute(), (whiten(usual[0], keep), usual[1])))
-    assert all(map(torch.equal, compute(whiten_rewards=True, whiten_advantages="never"), scaled))
+    assert all(map(torch.equal, compute(), (whiten(usual[0], keep), usual[1]), strict=True))
+    assert all(map(torch.equal, compute(whiten_rewards=True, whiten_advantages="never"), scaled, strict=True))
 
 
 def test_choices_of_grpo_by_hand() -> None:

@@ -50,7 +50,7 @@ def test_half_the_tokens_keep_about_twice_the_blocks():
 def test_the_limits_hold_for_all_trained_models():
     models = [largest_pass(5), largest_pass(32)]
     both, *own = (plan_recomputation(passes, 1.0, 32).limits for passes in (models, models[:1], models[1:]))
-    assert both == tuple(map(min, *own))
+    assert both == tuple(map(min, *own, strict=True))
     assert both != own[0]
 
 

@@ -70,7 +70,7 @@ def seconds_by_hand(search, planned_split):
         try:
             schema.check(config)
             needs = search.workload.needs(config, NODE.gpu_bytes)
-        except (ConfigError, ModelError):
+        except ConfigError, ModelError:
             continue
         if fits(needs):
             is_larger = planned_split and config.generation.vllm.tensor_parallel > planned_split

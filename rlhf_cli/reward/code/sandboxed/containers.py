@@ -34,7 +34,7 @@ def has_changed(container: Any, earlier: list[Any]) -> bool:
     items = contents(container)
     if container_base(container) is None:
         return items != earlier
-    return len(items) != len(earlier) or not all(map(operator.is_, items, earlier))
+    return len(items) != len(earlier) or not all(map(operator.is_, items, earlier, strict=True))
 
 
 def fill(container: Any, items: list[Any]) -> None:

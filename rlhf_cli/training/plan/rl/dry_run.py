@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import torch
 
@@ -69,10 +68,8 @@ from rlhf_cli.training.run.session import Run
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
 
-ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
-
-def show_plan(
+def show_plan[ConfigT: RlConfig](
     requested: ConfigT,
     resolver: Resolver,
     world_size: int,
@@ -197,7 +194,7 @@ def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
     return prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
 
 
-def plan_memory(
+def plan_memory[ConfigT: RlConfig](
     config: ConfigT, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run[ConfigT], is_resumed: bool
 ) -> ConfigT:
     """Return the config with its generation engine, its planned lengths and its memory plan; see `plan_run`."""

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import TypeVar
 
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.edits import with_values
 
-ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
-
-def with_epochs(config: ConfigT, num_prompts: int) -> ConfigT:
+def with_epochs[ConfigT: RlConfig](config: ConfigT, num_prompts: int) -> ConfigT:
     """Return the config with the iterations that train.epochs takes on this many prompts, if that is set."""
     if config.train.epochs is None:
         return config

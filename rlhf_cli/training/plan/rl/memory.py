@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 from functools import cached_property
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
@@ -49,8 +49,6 @@ from rlhf_cli.training.run.data.inputs import TokenizerBundle
 # These are keys of `MemoryEstimate.device`.
 GRADIENT_PARTS = ("gradients", "buckets")
 PASS_PARTS = ("gathered", "activations", "head", "vision tower")
-
-ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
 
 class FrozenEstimate(NamedTuple):
@@ -496,6 +494,6 @@ def _prefill_bytes(policy: PretrainedConfig, dtype: torch.dtype, longest: int) -
     return prefill_bytes(meta_model(policy), dtype, longest)
 
 
-def with_engine(config: ConfigT, engine: EngineName) -> ConfigT:
+def with_engine[ConfigT: RlConfig](config: ConfigT, engine: EngineName) -> ConfigT:
     """A copy of the config in which generation.engine is resolved."""
     return replace(config, generation=replace(config.generation, engine=engine))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.options.automatic.facts import CONTEXT, IS_RESUMED, RESPONSE_ROOM, REWARD_CONTEXT
@@ -22,10 +21,8 @@ from rlhf_cli.training.run.model.response_limit import can_reason
 # vLLM is started for prompts of at least this length, since an environment or a teacher's template may add to them.
 LEAST_PROMPT_ROOM = 4096
 
-ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
-
-def with_planned_lengths(
+def with_planned_lengths[ConfigT: RlConfig](
     config: ConfigT,
     resolver: Resolver,
     bundle: TokenizerBundle,

@@ -13,11 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import zip_longest
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import numpy as np
 import torch
-from typing_extensions import NotRequired
 
 from rlhf_cli.common.stats.means import ROUNDING, Mean, mean_of
 from rlhf_cli.options.schema.stages.rl import MIN_PROMPTS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -26,8 +26,6 @@ from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.leakage import prompt_digests, row_digests
 from rlhf_cli.training.run.session import Run
 
-DatasetT = TypeVar("DatasetT", bound=PreparedText | PreparedComparisons)
-
 HELD_OUT = "held out"
 TAX = "in eval.tax_path"
 ADVICE = {
@@ -44,7 +42,9 @@ class TaxDataConfig(DataConfig):
     LENGTH_KEY = ""
 
 
-def without_held_out(data: DatasetT, tax: TaxConfig, tokenizer: Any, run: Run[Any] | None) -> DatasetT:
+def without_held_out[DatasetT: PreparedText | PreparedComparisons](
+    data: DatasetT, tax: TaxConfig, tokenizer: Any, run: Run[Any] | None
+) -> DatasetT:
     """Return the data without the training rows that have a text of an evaluation row or of `eval.tax_path`.
 
     Raises:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from rlhf_cli.common.files import write_json
-from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, parser_version, record_of
+from rlhf_cli.data.prepare.record import Prepare, Prepared, Record, data_changed, parser_version, record_of
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.distributed.ranks import from_main, gather_objects, local_first
 from rlhf_cli.errors import CheckpointError, DataError
@@ -31,7 +31,7 @@ DIGEST_LENGTH = 32  # a PPO checkpoint holds the digest of its prompts, followed
 Role = Literal["data", "ptx"]
 
 
-def load_on_all_ranks(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT]) -> PreparedT:
+def load_on_all_ranks[PreparedT: Prepared](run: Run, role: Role, data: Any, prepare: Prepare[PreparedT]) -> PreparedT:
     """Prepare a dataset on the first rank of each node, and open it on the others. Must be called on all ranks."""
     record = from_main(lambda: read_record(run.run_dir, role))
     with local_first(run.ranks):
@@ -41,12 +41,14 @@ def load_on_all_ranks(run: Run, role: Role, data: Any, prepare: Prepare[Prepared
     return prepared
 
 
-def load_on_main_rank(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT]) -> PreparedT:
+def load_on_main_rank[PreparedT: Prepared](run: Run, role: Role, data: Any, prepare: Prepare[PreparedT]) -> PreparedT:
     """Prepare a dataset on rank 0 alone."""
     return _load(run, role, data, prepare, read_record(run.run_dir, role))
 
 
-def _load(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT], record: Record | None) -> PreparedT:
+def _load[PreparedT: Prepared](
+    run: Run, role: Role, data: Any, prepare: Prepare[PreparedT], record: Record | None
+) -> PreparedT:
     """The data, with the digest that the run's checkpoints know it by."""
     if record is None:
         prepared = prepare(data)
@@ -60,7 +62,9 @@ def _load(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT], record: 
     return prepared._replace(digest=record.run_digest)
 
 
-def _load_unchanged(run: Run, data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, Record]:
+def _load_unchanged[PreparedT: Prepared](
+    run: Run, data: Any, prepare: Prepare[PreparedT], old: Record
+) -> tuple[PreparedT, Record]:
     """Prepare the data with the parser that started the run. Raises CheckpointError when its inputs have changed."""
     prepared = prepare(replace(data, **old.options))
     new = record_of(prepared, old.run_digest, old.options)

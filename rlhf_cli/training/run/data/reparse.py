@@ -9,7 +9,7 @@ from typing import Any
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
+from rlhf_cli.data.prepare.record import Prepare, Prepared, Record, data_changed, edited_files, record_of
 from rlhf_cli.data.read.sources import SourceError
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import DataError
@@ -20,7 +20,9 @@ from rlhf_cli.training.run.session import Run
 COUNTS = {"kept": "rows", "sequences": "sequences", "tokens": "tokens", "trained_tokens": "trained tokens"}
 
 
-def parse_again(run: Run[Any], data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, Record]:
+def parse_again[PreparedT: Prepared](
+    run: Run[Any], data: Any, prepare: Prepare[PreparedT], old: Record
+) -> tuple[PreparedT, Record]:
     """Return the data and its new record, and report how it differs. Raises CheckpointError for an edited input."""
     prepared, options = _parse_leniently(data, prepare, old)
     new = record_of(prepared, old.run_digest, options)
@@ -48,7 +50,9 @@ def edited_inputs(run: Run[Any], old: Record, new: Record) -> list[str]:
     ]
 
 
-def _parse_leniently(data: Any, prepare: Prepare[PreparedT], old: Record) -> tuple[PreparedT, dict[str, Any]]:
+def _parse_leniently[PreparedT: Prepared](
+    data: Any, prepare: Prepare[PreparedT], old: Record
+) -> tuple[PreparedT, dict[str, Any]]:
     """Parse files that the run has accepted, even if a new run rejects them.
 
     The user cannot follow the error's advice, because the data options of a started run are fixed.

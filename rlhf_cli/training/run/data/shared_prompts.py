@@ -8,7 +8,7 @@ import secrets
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from rlhf_cli.data.prepare.prompts import cached_table
 from rlhf_cli.data.prompts.mapped import MappedFile, ScratchFile
@@ -16,11 +16,10 @@ from rlhf_cli.data.prompts.sequence import LazyPrompts
 from rlhf_cli.data.prompts.table import StoredPrompts
 from rlhf_cli.distributed.ranks import Ranks, any_rank, barrier, broadcast_object, from_main, gather_objects, long_work
 
-T = TypeVar("T")
 TRANSFER_PREFIX = ".prompts-"  # of the file in the run directory that other nodes copy
 
 
-def prompts_from_main(make: Callable[[], T], ranks: Ranks, run_dir: Path) -> T:
+def prompts_from_main[T](make: Callable[[], T], ranks: Ranks, run_dir: Path) -> T:
     """`from_main` for a value that contains prompts, of which only the row numbers are sent. All ranks call it."""
     own: list[StoredPrompts] = []
 
