@@ -35,7 +35,7 @@ def advising_on_cuda_errors(log: Path | None = None) -> Iterator[None]:
 def _cuda_error(error: BaseException | None) -> BaseException | None:
     """The CUDA error that `error` is or was raised from."""
     while error is not None:
-        has_own_type = isinstance(error, getattr(torch, "AcceleratorError", ()))  # from torch 2.8
+        has_own_type = isinstance(error, torch.AcceleratorError)
         if has_own_type or (isinstance(error, RuntimeError) and CUDA_ERROR.match(str(error))):
             return error
         error = error.__cause__ or error.__context__

@@ -52,28 +52,22 @@ def test_the_estimate_is_what_deepspeed_allocates(ranks, stage, dtype):
     buffers = [storage().nbytes() for storage in storages if storage() is not None]
     states = engine.inner.optimizer.optimizer.state.values()
     moments = sum(tensor.nbytes for state in states for tensor in state.values())
-    rounded = [1 << (size - 1).bit_length() for size in buffers]
-    for is_exact, expected in ((True, buffers), (False, rounded)):
-        with mock.patch.object(pinned, "can_pin_exact_sizes", return_value=is_exact):
-            settings = (ModelConfig(), LoraConfig(), zero_config(stage, offload=True), DTYPES[dtype])
-            planned = TrainingMemory(config, *settings, ranks.world_size, 8, on_cpu=False).estimate(1, 0).host
-        assert planned == pytest.approx(moments + sum(expected), rel=0.01), (is_exact, buffers)
+    settings = (ModelConfig(), LoraConfig(), zero_config(stage, offload=True), DTYPES[dtype])
+    planned = TrainingMemory(config, *settings, ranks.world_size, 8, on_cpu=False).estimate(1, 0).host
+    assert planned == pytest.approx(moments + sum(buffers), rel=0.01), buffers
 
 
 @pytest.mark.parametrize(
-    ("torch_version", "own", "expected"),
+    ("own", "expected"),
     [
-        ("2.13.0+cu130", None, "expandable_segments:True,pinned_max_cached_size_mb:4"),
-        ("2.9.1", None, "expandable_segments:True"),
-        ("3.0.0a0", "max_split_size_mb:64", "max_split_size_mb:64,pinned_max_cached_size_mb:4"),
-        ("2.13.0", "", "pinned_max_cached_size_mb:4"),
-        ("2.13.0", "pinned_max_cached_size_mb:512", "pinned_max_cached_size_mb:512"),
+        (None, "expandable_segments:True,pinned_max_cached_size_mb:4"),
+        ("max_split_size_mb:64", "max_split_size_mb:64,pinned_max_cached_size_mb:4"),
+        ("", "pinned_max_cached_size_mb:4"),
+        ("pinned_max_cached_size_mb:512", "pinned_max_cached_size_mb:512"),
     ],
 )
-def test_ranks_pin_exact_sizes_if_torch_can(monkeypatch, tmp_path, torch_version, own, expected):
+def test_ranks_pin_exact_sizes(monkeypatch, tmp_path, own, expected):
     monkeypatch.setattr(agent, "visible_gpus", lambda: 1)
-    monkeypatch.setattr(pinned, "version", lambda name: torch_version)
-    monkeypatch.setattr(pinned, "can_pin_exact_sizes", pinned.can_pin_exact_sizes.__wrapped__)
     for name in pinned.VARIABLES:
         monkeypatch.delenv(name, raising=False)
     if own is not None:

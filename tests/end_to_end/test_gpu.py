@@ -82,8 +82,6 @@ def run_on_gpu(run_dir: Path, stage: str, options: list[str]) -> None:
 )
 def test_images_run_on_a_gpu(tmp_path, family, stage, options):
     """Pixels, cached features and 3D positions start on the CPU."""
-    if family.endswith("_moe") and torch.__version__ < "2.9":
-        pytest.skip("this torch has grouped products only on a real GPU")
     run_on_gpu(tmp_path / "run", stage, ImageRuns(family, tmp_path, None).options(stage, *options.split()))
     (line,) = (line for line in read_metrics(tmp_path / "run") if "grad_norm" in line)
     assert 0 < line["grad_norm"] < math.inf

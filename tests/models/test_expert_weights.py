@@ -76,9 +76,6 @@ def test_adapted_experts_are_rebuilt(name, kernel):
     assert_same_gradients(found, expected)
 
 
-needs_grouped_mm = pytest.mark.skipif(not hasattr(torch.nn.functional, "grouped_mm"), reason="needs torch 2.10")
-
-
 def start_of_run(ranks=None, factored_experts=True, dtype="fp32"):
     """What `prepare_expert_adapters` reads of a run."""
     config = SimpleNamespace(model=ModelConfig(dtype=dtype), lora=LoraConfig(factored_experts=factored_experts))
@@ -92,7 +89,6 @@ def factored(model):
 
 
 @pytest.mark.parametrize("name", MIXTURES)
-@needs_grouped_mm
 def test_factored_adapters_compute_what_peft_does(name):
     model = mixture(name, lora=True).train()
     assert any(experts.adapted_experts(model)) == (name != "llama4"), "which does not use the experts interface"
@@ -106,7 +102,6 @@ def test_factored_adapters_compute_what_peft_does(name):
         assert (found[key] - gradient).norm() <= 1e-5 * gradient.norm(), key
 
 
-@needs_grouped_mm
 @pytest.mark.parametrize(("targets", "rank"), [("all-linear", 8), (["down_proj"], 3)])
 @torch.no_grad()
 def test_factored_adapters_can_be_disabled_and_merged(targets, rank):
@@ -135,7 +130,6 @@ def with_half_the_gradient(wrapper, factors=experts._factors):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("fault", ["none", "gradient", "error", "switched off"])
-@needs_grouped_mm
 def test_all_ranks_keep_pefts_formula_if_the_probe_fails_on_one(ranks, fault):
     model = mixture("qwen3_moe", lora=True)
     run = start_of_run(ranks, factored_experts=fault != "switched off")
@@ -150,7 +144,6 @@ def test_all_ranks_keep_pefts_formula_if_the_probe_fails_on_one(ranks, fault):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize(("name", "fraction"), [("qwen3_moe", 0.5), ("gpt_oss", 0.0)])
-@needs_grouped_mm
 def test_factored_adapters_under_zero3(ranks, name, fraction):
     model = factored(mixture(name, lora=True))
     enable_gradient_checkpointing(plain_model(model), fraction)

@@ -171,7 +171,6 @@ def test_activations_are_near_what_autograd_keeps(arch: str, dropout: float | No
 
 
 @pytest.mark.parametrize(("name", "is_packed"), [("llama", True), ("mistral", False), ("olmo3", False)])
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="on a CPU, transformers' grouped attention keeps all scores")
 def test_a_dense_mask_over_a_long_row_is_in_the_plan(name, is_packed):
     model = family_model(name, max_position_embeddings=1024).train()
     ids = torch.full((1, 1024), 5)

@@ -18,7 +18,7 @@ from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, shapes_within
 from rlhf_cli.rollout.generation import Demand, of_all_ranks
 from rlhf_cli.rollout.request import Request
-from tests.support import flash_stand_in, simulated_gpu
+from tests.support import simulated_gpu
 from tests.support.notices import record_notices
 from tests.support.ranks import fork_context
 from tests.support.rollout_cases import SEED, TOKENIZER, VOCAB, ids, model_of, one_by_one, use_small_cache
@@ -171,7 +171,6 @@ def count_graphs(uses_kernel):
 
 @pytest.mark.distributed
 def test_one_graph_serves_all_columns_if_the_layers_use_the_varlen_kernel():
-    flash_stand_in.require_varlen()
     assert apart(count_graphs, True) == 1
     assert apart(count_graphs, False) == 4
 

@@ -2,7 +2,7 @@
 
 from contextlib import contextmanager
 from itertools import pairwise
-from unittest import SkipTest, mock
+from unittest import mock
 
 import torch
 
@@ -89,16 +89,9 @@ def forget_checks():
     fast_kernels.are_allowed = True
 
 
-def require_varlen():
-    """Unlike pytest's own skip, this exception also passes from a worker process to the test."""
-    if torch.__version__ < "2.13":
-        raise SkipTest("needs the varlen_attn and the shape kernels of torch 2.13")
-
-
 @contextmanager
 def varlen_on_cpu(forward=forward, backward=backward):
     """Inside, the layouts use `varlen_attn` on the CPU, in any precision. Yields the list of its forward calls."""
-    require_varlen()
     calls = []
 
     def counted(query, key, value, *args, **options):

@@ -292,9 +292,6 @@ class Calls(TorchFunctionMode):
             return mark(func(mark(args[0].clone(), False), *args[1:], **kwargs), True)
         if func is torch.histc and on_gpu(args[0]) and not has_no_values(args[0]):  # only CUDA counts integers
             return func(args[0].float(), *args[1:], **kwargs).to(args[0].dtype)
-        if kwargs.get("enable_gqa") and torch.__version__ < "2.9":  # its CPU fallback makes a mask in C++
-            query, *others = args[:3]
-            args = (query, *(t.repeat_interleave(query.shape[1] // t.shape[1], 1) for t in others), *args[3:])
         pinned = kwargs.pop("pin_memory", False)
         if kwargs.get("device") is None:
             return func(*args, **kwargs)
@@ -486,7 +483,6 @@ def install_shapes(world_size: int, free: int | None = None, total: int = 80 * G
 
     free: bytes of the device's `total` that tensors can take; None = it never fills up.
     """
-    flash_stand_in.require_varlen()
     os.environ.update(RANK="0", WORLD_SIZE=str(world_size), LOCAL_RANK="0", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     start = dist.init_process_group
     _State.shapes = True

@@ -21,8 +21,8 @@ TRANSFORM = LogitTransform(scale=1.5, softcap=4.0, temperature=0.7, suppressed=(
 
 
 def has_wide_products(dtype: torch.dtype, device: torch.device) -> bool:
-    """Whether matrix products of this dtype can return fp32: on CUDA, from torch 2.8."""
-    return device.type == "cuda" and dtype.itemsize < 4 and hasattr(torch.ops.aten.addmm, "dtype_out")
+    """Whether matrix products of this dtype can return fp32, which only CUDA offers."""
+    return device.type == "cuda" and dtype.itemsize < 4
 
 
 def head_checks(kernels: HeadKernels, vocab_size: int, dtype: torch.dtype, device: torch.device) -> list[Check]:

@@ -20,7 +20,6 @@ from rlhf_cli.models.layout.kernel_checks import Heads
 # CUDA's kernel copies a mask, in each call, if its rows are not aligned to this many elements.
 MASK_ALIGNMENT = 16
 MAX_BLOCK = 1024  # queries per call with a sliding window
-CPU_TAKES_GROUPS = torch.__version__ >= "2.9"
 
 
 def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | None = None, **options: Any) -> Tensor:
@@ -45,9 +44,7 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | No
 
 def _takes_groups(query: Tensor, key: Tensor, value: Tensor, has_window: bool) -> bool:
     """Whether SDPA has a kernel for grouped queries that needs only linear memory."""
-    if query.is_cuda:
-        return not has_window and Heads.of(query, key, value).suit_flash()
-    return CPU_TAKES_GROUPS
+    return not query.is_cuda or (not has_window and Heads.of(query, key, value).suit_flash())
 
 
 def _over_all_keys(query: Tensor, key: Tensor, value: Tensor, options: dict[str, Any]) -> Tensor:

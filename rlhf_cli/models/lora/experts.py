@@ -54,8 +54,6 @@ def _wrappers(outermost: ParamWrapper) -> list[Any]:
 
 
 def _is_supported(outermost: ParamWrapper) -> bool:
-    if not hasattr(F, "grouped_mm"):  # before torch 2.10
-        return False
     experts = outermost.get_base_layer()
     if not all(hasattr(experts, name) for name in ("has_gate", "has_bias", "is_transposed", GATE_METHOD)):
         return False

@@ -28,7 +28,7 @@ def is_memory_error(error: BaseException) -> bool:
     """Return whether this error itself, not its cause, reports a failed allocation on a GPU."""
     if isinstance(error, torch.OutOfMemoryError):
         return True
-    is_cuda_error = isinstance(error, getattr(torch, "AcceleratorError", ()))
+    is_cuda_error = isinstance(error, torch.AcceleratorError)
     if is_cuda_error and getattr(error, "error_code", None) == CUDA_ERROR_MEMORY_ALLOCATION:
         return True
     is_local = isinstance(error, torch.distributed.DistError) or LOCAL_ERROR.match(str(error)) is not None

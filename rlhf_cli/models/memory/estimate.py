@@ -45,7 +45,6 @@ from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import ALL_LINEAR, expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.memory import block_sizes
-from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.recomputation import check_gradient_checkpointing, num_recomputed_blocks
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
@@ -219,7 +218,7 @@ def _state(
         if stage < 3:  # DeepSpeed keeps a buffer there for the largest gradient
             sizes["optimizer"] = w * largest
     if deepspeed.offloads("param"):
-        host += pinned_bytes(sizes["weights"])
+        host += sizes["weights"]
         sizes["weights"] = 0
     return MemoryEstimate(total, trained, sizes, host)
 
@@ -239,9 +238,8 @@ def _offloaded_optimizer(deepspeed: DeepspeedConfig, width: int, num_own: int, l
         buffers += [width * num_own, width * largest]  # weights and a gradient in transit
         if width == 4:  # in 16 bits, the running sum stays on the device
             buffers.append(width * num_own)
-    is_pinned = deepspeed.zero["offload_optimizer"].get("pin_memory", True)
     moments = 8 * num_own
-    return moments + sum(map(pinned_bytes, buffers) if is_pinned else buffers)
+    return moments + sum(buffers)
 
 
 def nf4_saving(shell: PreTrainedModel, dtype: torch.dtype) -> int:

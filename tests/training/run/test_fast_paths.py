@@ -33,7 +33,7 @@ from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.out_of_memory import read_failures, record_failure
 from tests.support import ROOT, rollout_cases, simulated_gpu
-from tests.support.flash_stand_in import require_varlen, varlen_on_cpu
+from tests.support.flash_stand_in import varlen_on_cpu
 from tests.support.installed_vllm import write_planned_python
 from tests.support.quick_rank import be_quick_rank
 from tests.support.ranks import fork_context
@@ -43,7 +43,6 @@ from tests.support.tiny_models import noisy, tiny_model, tiny_tokenizer
 
 OFF = "fast_paths=false"
 ILLEGAL_ACCESS = "CUDA error: an illegal memory access was encountered"
-AcceleratorError = getattr(torch, "AcceleratorError", RuntimeError)
 
 
 @pytest.fixture(scope="module")
@@ -129,7 +128,6 @@ def used_on_a_gpu(are_on, folder):
 
 @pytest.mark.distributed
 def test_a_gpu_takes_no_fast_path_and_generates_the_same(tmp_path):
-    require_varlen()
     found = {}
     for are_on in (True, False):
         with ProcessPoolExecutor(1, fork_context()) as pool:
@@ -178,7 +176,7 @@ def be_rank_that_fails_after_a_checkpoint(run_dir, *more):
 
     def failing(updater, *args, **options):
         if fast_paths.are_on and list(run_dir.glob("checkpoints/step_*")):
-            raise AcceleratorError(ILLEGAL_ACCESS)
+            raise torch.AcceleratorError(ILLEGAL_ACCESS)
         return update(updater, *args, **options)
 
     Updater.update = failing
@@ -209,11 +207,11 @@ def test_a_run_resumes_without_fast_paths_after_a_cuda_error(ppo, forked_rank, t
 @pytest.mark.parametrize(
     ("error", "are_on", "is_advised"),
     [
-        (AcceleratorError(ILLEGAL_ACCESS), True, True),
+        (torch.AcceleratorError(ILLEGAL_ACCESS), True, True),
         (RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasGemmEx`"), True, True),
         (RuntimeError("Triton Error [CUDA]: misaligned address"), True, True),
-        (AcceleratorError(ILLEGAL_ACCESS), False, False),
-        (AcceleratorError("CUDA error: out of memory"), True, False),
+        (torch.AcceleratorError(ILLEGAL_ACCESS), False, False),
+        (torch.AcceleratorError("CUDA error: out of memory"), True, False),
         (torch.OutOfMemoryError("CUDA out of memory"), True, False),
         (RuntimeError(f"the server said: {ILLEGAL_ACCESS}"), True, False),
         (ModelError(ILLEGAL_ACCESS), True, False),
@@ -226,10 +224,9 @@ def test_only_an_unexplained_cuda_error_names_the_option(error, are_on, is_advis
     assert (OFF in str(raised.value)) == is_advised
 
 
-@pytest.mark.skipif(AcceleratorError is RuntimeError, reason="needs torch 2.8")
 def test_a_cuda_error_is_found_by_its_type_behind_another_error():
     with pytest.raises(RunFailed, match=f"other words.*{OFF}"), advising_on_cuda_errors():
-        raise ValueError("while cleaning up") from AcceleratorError("other words")
+        raise ValueError("while cleaning up") from torch.AcceleratorError("other words")
 
 
 @pytest.mark.parametrize("last_words", [ILLEGAL_ACCESS, "double free or corruption"])

@@ -29,7 +29,6 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.models.architecture import context_length, hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.trainable import matching_patterns
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
@@ -275,9 +274,9 @@ class Estimate:
 
     def _host_bytes(self) -> int:
         """Return the bytes that the trained and the frozen models keep in CPU memory."""
-        trained = sum(needs.host for _, needs in self.trained) + pinned_bytes(self.offloaded)
+        trained = sum(needs.host for _, needs in self.trained) + self.offloaded
         offloaded = [model for model in self.frozen if model.placement in ("offload", "stream")]
-        return trained + sum(pinned_bytes(self._share(model.num_bytes)) for model in offloaded)
+        return trained + sum(self._share(model.num_bytes) for model in offloaded)
 
     def _optimizer_checkpoint_bytes(self) -> int:
         """Return the size of the fp32 weights in a checkpoint, with Adam's two moments if the run keeps them."""
