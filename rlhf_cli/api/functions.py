@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import copy
 import builtins
 import collections
 import datetime
@@ -307,7 +308,7 @@ class SourceFile:
         if isinstance(node, ast.Lambda):
             text = f"{name} = {ast.unparse(node)}"
         else:
-            text = ast.unparse(type(node)(**vars(node) | {"name": name}))
+            text = ast.unparse(copy.replace(node, name=name))
         if closure:
             factory: Any = ast.parse(f"def _bind({', '.join(closure)}):\n    return {name}")
             own = [f"{variable} = {name}" for variable, value in closure.items() if value is function]

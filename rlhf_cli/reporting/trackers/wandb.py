@@ -15,7 +15,7 @@ ID_FILE = "wandb_id.txt"  # in a run directory
 
 class WandbTracker:
     def __init__(self, run_dir: Path, project: str, name: str, config: dict[str, Any]):
-        self._options = {"project": project, "name": name, "config": config, "dir": str(run_dir)}
+        self._options: dict[str, Any] = {"project": project, "name": name, "config": config, "dir": str(run_dir)}
         self._id = _run_id(run_dir)
 
     def connect(self) -> None:
