@@ -25,6 +25,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 gc.set_threshold(GC_THRESHOLD)
 hide_default_vllm()
+# The tests' Hub is local. A timeout that is meant for the real one can be too large for httpcore2's poll.
+os.environ.pop("HF_HUB_ETAG_TIMEOUT", None)
 # No example fails because the machine was busy.
 hypothesis.settings.register_profile("rlhf", deadline=None)
 hypothesis.settings.load_profile("rlhf")

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import argparse
 import ast
-import copy
 import builtins
 import collections
+import copy
 import datetime
 import decimal
 import enum

@@ -33,7 +33,6 @@ from rlhf_cli.training.plan.overrides import (
     OFFLOAD_TRAINER,
     TILED_MLP,
     TOKENS,
-    ConfigT,
     Overrides,
     as_arguments,
     with_overrides,
@@ -212,7 +211,9 @@ def _check_disk(choice: ChosenPlan, run_dir: Path) -> None:
 # --- a run
 
 
-def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool], Workload]) -> ConfigT:
+def plan_run[ConfigT: TrainingConfig](
+    config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool], Workload]
+) -> ConfigT:
     """Resolve `Phase.PLAN` and return the config, before any weights are loaded. Must be called on all ranks.
 
     Args:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import torch.distributed as dist
 
@@ -56,10 +56,12 @@ from rlhf_cli.training.run.out_of_memory import Failures, record_failure
 from rlhf_cli.training.run.revisions import inherit_commits, with_commits
 
 TrainingConfig = SupervisedConfig | RlConfig
+# A type parameter cannot be declared covariant, and mypy would infer that it is not, since `config` is assigned.
+ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)
 
 
 @dataclass
-class Run[ConfigT: StageConfig = StageConfig]:
+class Run(Generic[ConfigT]):
     """A run as one rank sees it.
 
     Attributes:
