@@ -68,7 +68,11 @@ def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
         choices = {"command": merged.stage.name, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
         fixed = (composed_inputs(merged.stage.stage) & merged.stage.options.keys()) - merged.options_from(Source.RULE)
         automatic = origin.chosen and origin.chosen.to_json() | {"set_options": sorted(fixed)}
-        rest = {"given": sorted(given), "time": origin.time and origin.time.isoformat(), "automatic": automatic}
+        rest: dict[str, Any] = {
+            "given": sorted(given),
+            "time": origin.time and origin.time.isoformat(),
+            "automatic": automatic,
+        }
         rest |= {"files": _from_files(origin), "named": named_in_entries(merged.stage, merged.raw)}
         write_json(run_dir / CHOICES, {"version": CHOICES_VERSION, **choices, **rest, **last})
     elif recorded := read_choices(run_dir):

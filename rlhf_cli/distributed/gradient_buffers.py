@@ -34,5 +34,5 @@ class GradientBuffers:
             view.data = buffer.narrow(0, offset, size)
 
     def release(self) -> None:
-        for tensor in [entry[0] for entry in (*self._buffers, *self._views)]:
+        for tensor in [buffer for buffer, _ in self._buffers] + [view for view, *_ in self._views]:
             tensor.data = tensor.new_empty(0)

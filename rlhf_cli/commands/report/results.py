@@ -287,7 +287,7 @@ def time_and_memory(runs: Sequence[RunRecord]) -> Table:
         "algorithm": lambda run: run.algorithm,
         "wall-clock time": _wall_clock,
         "time in steps": _time,
-        **{phase: lambda run, phase=phase: duration(phases(run).get(phase)) for phase in (*PHASES, OTHER)},  # type: ignore[misc]
+        **{phase: lambda run, phase=phase: duration(phases(run).get(phase)) for phase in (*PHASES, OTHER)},
         "samples": _last(",.0f", "samples"),
         "tokens": _last(",.0f", "num_tokens"),
         "tokens/s": _mean(",.0f", "perf/tokens_per_s"),

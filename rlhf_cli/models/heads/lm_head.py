@@ -265,7 +265,7 @@ def _through_module(
     # Sharded weights are gathered by all ranks together at each call: the number of calls may not depend on N.
     sharded = any(hasattr(p, "ds_id") for p in head.parameters())
     size = max(1, len(hidden)) if sharded else chunk_rows(num_logits, hidden.device.type == "cpu")
-    parts = [  # at least one, of no rows
+    parts: list[Any] = [  # at least one, of no rows
         checkpoint(of_chunk, hidden[start : start + size], targets[start : start + size], use_reentrant=False)
         for start in range(0, max(1, len(hidden)), size)
     ]

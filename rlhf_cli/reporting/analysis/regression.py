@@ -93,7 +93,7 @@ class Regression:
 
     @property
     def freedom(self) -> int:
-        return self.design.freedom - len(self._basis)
+        return int(self.design.freedom) - len(self._basis)
 
     @property
     def unexplained(self) -> float:

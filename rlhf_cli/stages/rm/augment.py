@@ -72,7 +72,7 @@ def with_degraded_pairs(
     ending = scored_ending(encoder, bundle.template, bundle.score_token)
     trained = np.flatnonzero(train.repeats).tolist()
     rows = np.array(sorted(rng.sample(trained, max(1, round(config.rm.augment * len(trained))))))
-    responses = [best_response(train, row, ending, bundle) for row in rows]
+    responses = [best_response(train, row, ending, bundle) for row in rows.tolist()]
     prompts = prompt_digests(train, rows, True).tolist() if data.templated else [0] * len(rows)
     others = other_responses(prompts, [response.text for response in responses], config.train.seed)
     origins = []

@@ -51,7 +51,7 @@ def probe_model(
     ending = scored_ending(encoder, bundle.template, bundle.score_token)
     rows = np.sort(np.unique(prompts, return_index=True)[1])
     rows = rows[np.linspace(0, len(rows) - 1, min(len(rows), NUM_RESPONSES)).astype(int)]
-    responses = [best_response(source, row, ending, bundle) for row in rows]
+    responses = [best_response(source, row, ending, bundle) for row in rows.tolist()]
     texts = [response.text for response in responses]
     # Texts without a prompt cannot be swapped.
     owners = [response.row if len(response.before) > (encoder.bos_id is not None) else -1 for response in responses]

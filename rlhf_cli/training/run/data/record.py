@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from rlhf_cli.common.files import write_json
 from rlhf_cli.data.prepare.record import Prepare, Prepared, Record, data_changed, parser_version, record_of
@@ -59,7 +59,7 @@ def _load[PreparedT: Prepared](
         prepared, record = parse_again(run, data, prepare, record)
     if run.ranks.is_main:
         _write_record(run.run_dir, role, record)
-    return prepared._replace(digest=record.run_digest)
+    return cast(PreparedT, prepared._replace(digest=record.run_digest))
 
 
 def _load_unchanged[PreparedT: Prepared](
