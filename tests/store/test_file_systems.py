@@ -1,6 +1,7 @@
 """Run directories on file systems that cannot do everything, and paths that are not local."""
 
 import errno
+import os
 from pathlib import Path
 from unittest import mock
 
@@ -8,6 +9,7 @@ import pytest
 
 from rlhf_cli import cli
 from rlhf_cli.errors import ConfigError, RunFailed
+from rlhf_cli.runs.stored_run import StoredRun
 from tests.support.stand_in_project import load, stand_in_project
 
 
@@ -79,3 +81,19 @@ def test_several_nodes_cannot_each_put_their_time_into_the_run_directory(project
     assert "{now:" not in capsys.readouterr().err
     assert project.train("runs/${now:%Y}", "data.cache_dir=cache${now:%S}", *nodes)
     assert "{now:" in capsys.readouterr().err
+
+
+def test_a_run_that_cannot_be_examined_is_not_taken_for_absent(tmp_path, monkeypatch):
+    """A new run would delete its checkpoints."""
+    stat = os.stat
+
+    def stale(path, **options):
+        if str(path).startswith(str(tmp_path)):
+            raise OSError(errno.ESTALE, "Stale file handle")
+        return stat(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", stale)
+        with pytest.raises(OSError, match="Stale"):
+            StoredRun.open(tmp_path)
+    assert not StoredRun.open(tmp_path / "absent").has_progress
