@@ -19,7 +19,7 @@ from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.input_files import Input, files_of, named_inputs, recorded_inputs
 from rlhf_cli.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
 from rlhf_cli.runs.variables import strings, value_digest
-from rlhf_cli.store.layout import MANIFEST, RUN_CONFIG, has_checkpoint, has_iterations, has_parts, is_run
+from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts, is_run
 from rlhf_cli.store.live import LiveState, live_state
 from rlhf_cli.store.manifest import has_finished, missing_result, read_manifest
 from rlhf_cli.store.needed import Reader
@@ -42,9 +42,6 @@ class StoredRun:
 
     @staticmethod
     def open(path: Path) -> StoredRun:
-        """Raises OSError if the directory cannot be examined. `Path.is_file` would take that for an absent run."""
-        with suppress(FileNotFoundError, NotADirectoryError):
-            (path / MANIFEST).stat()
         try:
             return StoredRun(path, read_manifest(path))
         except ModelError as error:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Unpack, cast
 
-from rlhf_cli.common.files import read_object, stamp_files, write_json
+from rlhf_cli.common.files import is_file, read_object, stamp_files, write_json
 from rlhf_cli.errors import ModelError
 from rlhf_cli.store.layout import MANIFEST, model_files
 from rlhf_cli.store.record import Manifest
@@ -51,7 +51,7 @@ def read_manifest(run_dir: Path) -> Manifest:
 def stored_manifest(run_dir: Path) -> Manifest:
     """Return a manifest without the upgrade, which only a resume may write."""
     path = run_dir / MANIFEST
-    if not path.is_file():
+    if not is_file(path):
         return {}
     manifest = read_json_object(path, RERUN)
     output = manifest.get("output") or {}

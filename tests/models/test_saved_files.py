@@ -348,7 +348,7 @@ def test_a_base_that_becomes_unreadable_does_not_cost_the_result(name, base, res
 
         return call
 
-    monkeypatch.setattr(Path, "stat", failing(Path.stat))
+    monkeypatch.setattr(os, "stat", failing(os.stat))
     monkeypatch.setattr(shutil, "copyfile", failing(shutil.copyfile))
     save_model(model.config, dict(model.state_dict()), result, tokenizer, model.generation_config)
     assert_same_logits(result, model)

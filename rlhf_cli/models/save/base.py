@@ -12,7 +12,7 @@ from typing import Any
 from huggingface_hub import is_offline_mode, snapshot_download, try_to_load_from_cache
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
-from rlhf_cli.common.files import write_json
+from rlhf_cli.common.files import is_file, write_json
 from rlhf_cli.common.notices import fail_result, notify
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.internals.of_transformers import commit_hash
@@ -78,7 +78,7 @@ def warn_on_failure(consequence: str, is_unusable: bool = False) -> Iterator[Non
 
 
 def find_files(folder: Path, patterns: Iterable[str]) -> list[Path]:
-    return sorted({path for pattern in patterns for path in folder.glob(pattern) if path.is_file()})
+    return sorted({path for pattern in patterns for path in folder.glob(pattern) if is_file(path)})
 
 
 def copy_files(source: Path, directory: Path, patterns: Iterable[str], replace: bool = True) -> None:
@@ -105,7 +105,7 @@ def copy_processor_files(config: PretrainedConfig, directory: Path) -> None:
 
 def read_settings(path: Path) -> dict[str, Any]:
     """A JSON object, or {} if the file does not exist."""
-    return json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
+    return json.loads(path.read_text(encoding="utf-8")) if is_file(path) else {}
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, dot_natural_key, revert_weight_conversion
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
+from rlhf_cli.common.files import is_file
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.internals.of_transformers import ignored_tensors, using_weight_conversions
 from rlhf_cli.models.save.base import read_settings
@@ -81,7 +82,7 @@ def as_in_base(shell: PreTrainedModel, state_dict: dict[str, Tensor], base: Path
 
 def stored_files(base: Path) -> dict[str, Path]:
     """The file of each tensor in a checkpoint."""
-    if (base / SAFE_WEIGHTS_NAME).is_file():
+    if is_file(base / SAFE_WEIGHTS_NAME):
         with safe_open(base / SAFE_WEIGHTS_NAME, "pt") as file:
             return dict.fromkeys(file.keys(), base / SAFE_WEIGHTS_NAME)
     index = read_settings(base / SAFE_WEIGHTS_INDEX_NAME).get("weight_map", {})
