@@ -123,7 +123,7 @@ def find_divergence(movement: Movement | None, losses: Sequence[float], least: f
     if not losses:
         return None
     start = max(losses[0], least)
-    final = losses[3 * len(losses) // 4 :]
+    final = losses[min(3 * len(losses) // 4, len(losses) - 2) :]  # the last quarter, but never one lucky batch
     end = np.mean(final)
     if (max(losses) > SPIKE * start and end > 0.95 * start) or mean_of(loss - 2 * start for loss in final).is_clear:
         return f"its training loss went from {losses[0]:.3f} up to {max(losses):.3f}, and ended at {end:.3f}"

@@ -146,6 +146,7 @@ def test_a_diverged_run_fails_and_is_given_a_lower_rate(stage, more, run, run_on
     [
         ([0.69, 9.0, 3.0, 0.69], True),  # collapsed to constant scores
         ([0.69, 2.0, 0.6, 0.4], False),  # recovered
+        ([0.69, 179.0, 0.53], True),  # one lucky batch is no recovery
         ([0.69, 1.6, 0.5, 0.7], False),  # one batch with confident errors
         ([0.69] + [2.5, 2.6] * 16, True),  # stuck far above its start
         ([0.69, 0.75, 0.66, 0.71], False),  # idle
