@@ -92,7 +92,7 @@ def test_layouts_at_20_columns(lines):
     ],
 )
 def test_help_and_errors_fit_80_columns(command):
-    shown = output_of(*command.split())
+    shown = re.sub(r"\x1b\[[\d;]*m", "", output_of(*command.split()))  # argparse adds colors
     piped = output_of(*command.split(), in_terminal=False)
     assert shown.split() == piped.split()
     examples = re.findall(r"(?m)^  rlhf .*", piped)

@@ -146,7 +146,7 @@ def test_directory_and_glob_are_sorted(tmp_path: Path) -> None:
         ("a.json", b'{"type": 3, "instances": []}', '"type" is 3'),
         ("a.json", b'[{"text": "x"},\n{"text" "y"}]', "a.json:2: not valid JSON"),
         ("a.json", b'[{"text":\n"\xe9"}]', "a.json:2: not UTF-8"),
-        ("a.json", DEEP, "recursion"),
+        ("a.json", DEEP, "a.json:1: not valid JSON"),
         ("a.txt", b"  \n", "is empty"),
         ("a.txt", b"one\ntwo\xff", "a.txt:2: not UTF-8"),
         ("a.csv", b"\n", "must name the columns"),

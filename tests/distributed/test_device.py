@@ -95,7 +95,7 @@ def test_the_error_has_a_command_that_replaces_the_build(node, driver, capabilit
         ("470.256.02", "8.0", "13.0", TOO_OLD, "470.256.02"),
         ("580.65.06", "9.0", "13.0", NO_FABRIC, "Error 802"),
         ("580.65.06", "9.0", "12.6", NO_FABRIC, "Error 802"),
-        ("580.65.06", "14.0", "13.0", NO_KERNELS, "no kernel image"),
+        ("580.65.06", "14.0", "13.2", NO_KERNELS, "no kernel image"),
     ],
 )
 def test_no_build_is_advised_if_none_would_help(node, driver, capability, cuda, failure, cause):

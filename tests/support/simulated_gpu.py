@@ -405,6 +405,7 @@ def fake_cuda() -> None:
     cuda.synchronize = lambda *args: wait("synchronize")
     cuda.set_sync_debug_mode = lambda mode: setattr(_State, "may_wait", mode != "error")
     cuda.Stream = cuda.Event = Done
+    torch.backends.cudnn.version = lambda: None  # so that varlen_attn takes the flash kernel, which has a stand-in
     cuda.get_rng_state = cuda.random.get_rng_state = lambda *args: torch.get_rng_state()
     cuda.random.set_rng_state = cuda.set_rng_state
     cuda.nvtx = types.SimpleNamespace(range_push=lambda *args: None, range_pop=lambda: None)

@@ -97,7 +97,7 @@ def error_of_split_start(text, monkeypatch):
     """Return the server's error if a worker fails as in vLLM 0.32's multiproc_executor.py."""
     logger = logging.getLogger("vllm.v1.executor.multiproc_executor")
 
-    def start_workers():
+    def start_workers(**arguments):
         logger.error("WorkerProc failed to start.", exc_info=RuntimeError(text))
         raise RuntimeError("WorkerProc initialization failed")
 
