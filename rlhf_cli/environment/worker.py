@@ -20,6 +20,7 @@ import select
 import signal
 import socket
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -122,7 +123,7 @@ class EpisodeProcess:
 
 def _wants_seed(reset: Callable[..., Any]) -> bool:
     """Whether it has a parameter `seed` without a fixed default, as in Gymnasium."""
-    parameter = inspect.signature(reset).parameters.get("seed")
+    parameter = inspect.signature(reset, annotation_format=Format.FORWARDREF).parameters.get("seed")
     return parameter is not None and parameter.default in (None, parameter.empty)
 
 

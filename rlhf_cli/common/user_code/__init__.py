@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import inspect
+import multiprocessing
 import os
 import sys
 import threading
@@ -94,6 +95,8 @@ def _run_file(path: Path, code: bytes) -> ModuleType:
     module = ModuleType(f"rlhf_reward_{path.stem}")  # the file may be named like a module of the standard library
     module.__file__ = str(path)
     sys.modules[module.__name__] = module  # dataclasses and pickle look a module up
+    # Only a forked child has this module. Another would fail to import it, which a grader may take for a score of 0.
+    multiprocessing.set_start_method("fork", force=True)
     folder = str(path.resolve().parent)
     if folder not in sys.path:
         sys.path.append(folder)  # like a script, it may import the files next to it

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import dis
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from types import CodeType
@@ -76,7 +77,7 @@ class Parameters(NamedTuple):
 
 def read_parameters(function: Callable[..., Any]) -> Parameters:
     try:
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = list(inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values())
     except ValueError:  # some built-in callables have no signature
         return Parameters([], {}, takes_args=True, takes_kwargs=False)
     return Parameters(
@@ -147,7 +148,7 @@ def check_call(function: Callable[..., Any], parameters: Parameters, convention:
     if hasattr(getattr(function, "func", function), "__wrapped__"):  # a decorator may add or drop arguments
         return
     try:
-        signature = inspect.signature(function, follow_wrapped=False)
+        signature = inspect.signature(function, follow_wrapped=False, annotation_format=Format.FORWARDREF)
     except ValueError:  # some built-in callables have no signature
         return
     try:
