@@ -9,7 +9,6 @@ import hashlib
 import json
 import os
 import shutil
-import stat
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -48,14 +47,6 @@ def write_text(path: Path, text: str | Iterable[str], is_private: bool = False) 
         file.writelines([text] if isinstance(text, str) else text)
     sync(aside)
     os.replace(aside, path)
-
-
-def is_file(path: Path) -> bool:
-    """Like `Path.is_file`, which would also take a stale or unreadable file for an absent one. Raises OSError."""
-    try:
-        return stat.S_ISREG(path.stat().st_mode)
-    except FileNotFoundError, NotADirectoryError:
-        return False
 
 
 def is_private_file(path: Path) -> bool:

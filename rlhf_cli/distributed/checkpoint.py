@@ -29,6 +29,7 @@ from xxhash import xxh3_128
 
 from rlhf_cli.common.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_dir, is_file
 from rlhf_cli.distributed.ranks import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.store.bases import carry_model
@@ -225,11 +226,11 @@ def newest_valid(run_dir: Path) -> Path | None:
     Tidies up after a killed save first. A damaged checkpoint is reported and left where it is.
     """
     root = run_dir / CHECKPOINTS
-    if not root.is_dir():
+    if not is_dir(root):
         return None
     for leftover in root.glob(f"{OLD}step_*"):
         final = root / leftover.name.removeprefix(OLD)
-        if final.exists():
+        if is_dir(final):
             shutil.rmtree(leftover)
         else:
             leftover.rename(final)  # killed between the two renames of `put_in_place`
@@ -267,7 +268,7 @@ def find_damage(path: Path) -> str | None:
 
 def _changed_file(path: Path, digests: Mapping[str, str], digest_of: Callable[[Path], str]) -> str | None:
     for file in digests:
-        if not (path / file).is_file():
+        if not is_file(path / file):
             return f"file {file}: missing"
     for file, digest in zip(digests, digest_files((path / file for file in digests), digest_of), strict=True):
         if digest != digests[file]:

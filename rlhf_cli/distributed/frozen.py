@@ -141,7 +141,7 @@ def _ranks_per_turn(num_bytes: int, ranks: Ranks) -> int:
     size = max(sizes)
     if not size:
         return 1
-    share = 2 * size // ranks.world_size  # pinned memory is rounded up to a power of two
+    share = 2 * size // ranks.world_size  # pinned buffers may be rounded up to a power of two
     return max(1, int(min(available) // (LOADING_COPIES * size + share)))
 
 

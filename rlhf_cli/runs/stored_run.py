@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_yaml
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.edits import contains
@@ -58,7 +59,7 @@ class StoredRun:
     @property
     def has_config(self) -> bool:
         """Whether it has a config.yaml that a run wrote, rather than a user's file of that name."""
-        return (self.path / RUN_CONFIG).is_file() and is_run(self.path)
+        return is_file(self.path / RUN_CONFIG) and is_run(self.path)
 
     @property
     def is_complete(self) -> bool:
@@ -89,7 +90,7 @@ class StoredRun:
         A first start that failed on its data or its model is not, so that the corrected command can take its place.
         """
         metrics = self.path / "metrics.jsonl"
-        has_metrics = metrics.is_file() and metrics.stat().st_size > 0
+        has_metrics = is_file(metrics) and metrics.stat().st_size > 0
         return self.has_config and (self.is_complete or has_metrics or self.has_saved_work)
 
     @cached_property

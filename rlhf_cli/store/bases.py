@@ -14,6 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from rlhf_cli.common.files import write_text
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.store.branch_point import BRANCH
 from rlhf_cli.store.layout import ADAPTER_MARKS, MANIFEST, RUN_CONFIG, is_run
 from rlhf_cli.store.record import Manifest
@@ -48,14 +49,14 @@ def unmark_base(manifest: Manifest) -> None:
 
 def adapters_of(owner: Path) -> list[Path]:
     """Return where adapters were trained on a run or checkpoint."""
-    return sorted(Path(os.fsdecode(mark.read_bytes())) for mark in (owner / ADAPTER_MARKS).glob("[!.]*"))
+    return sorted(Path(os.fsdecode(mark.read_bytes())) for mark in entries(owner / ADAPTER_MARKS, "[!.]*"))
 
 
 def carry_model(checkpoint: Path, successor: Path) -> None:
     """Copy a checkpoint's model and marks into the checkpoint of the same step that replaces it."""
     names = ("model", BRANCH, ADAPTER_MARKS, RUN_CONFIG, "choices.json", "train_rows.npy", MANIFEST)
     for path in (checkpoint / name for name in names):
-        if path.is_dir():
+        if is_dir(path):
             shutil.copytree(path, successor / path.name, copy_function=link_or_copy)
-        elif path.is_file():
+        elif is_file(path):
             link_or_copy(str(path), str(successor / path.name))

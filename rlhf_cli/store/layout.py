@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from rlhf_cli.common.files import read_object, read_yaml
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import STAGES
 
@@ -86,7 +87,7 @@ def model_files(folder: Path) -> dict[str, Path]:
 
 
 def has_checkpoint(run_dir: Path) -> bool:
-    return any((run_dir / CHECKPOINTS).glob("step_*")) or bool(unnamed_checkpoints(run_dir))
+    return bool(entries(run_dir / CHECKPOINTS, "step_*") or unnamed_checkpoints(run_dir))
 
 
 def unnamed_checkpoints(run_dir: Path) -> list[Path]:
@@ -104,4 +105,4 @@ def has_parts(run_dir: Path) -> bool:
 
 def has_model(checkpoint: Path) -> bool:
     """Return whether a checkpoint has been used as a model, which writes model/ into it."""
-    return (checkpoint / MANIFEST).is_file() and (checkpoint / "model").is_dir()
+    return is_file(checkpoint / MANIFEST) and is_dir(checkpoint / "model")

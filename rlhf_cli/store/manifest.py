@@ -11,7 +11,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Unpack, cast
 
-from rlhf_cli.common.files import is_file, read_object, stamp_files, write_json
+from rlhf_cli.common.files import read_object, stamp_files, write_json
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import ModelError
 from rlhf_cli.store.layout import MANIFEST, model_files
 from rlhf_cli.store.record import Manifest

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from rlhf_cli.common.files import cached_digest, read_object
 from rlhf_cli.common.notices import stored_notices
+from rlhf_cli.common.presence import entries, is_file
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, MODELS, has_model
 from rlhf_cli.store.manifest import has_result, read_manifest
@@ -64,7 +65,7 @@ class Readers:
         files = (checkpoint / name for name in read_object(checkpoint / CHECKSUMS) if name.endswith(".safetensors"))
         found: set[Path] = set()
         checked = {run}
-        for size, file in sorted((file.stat().st_size, file) for file in files if file.is_file()):
+        for size, file in sorted((file.stat().st_size, file) for file in files if is_file(file)):
             if candidates := self._by_size[size] - checked:
                 found |= candidates & self._by_digest[cached_digest(file)]
                 checked |= candidates
@@ -97,7 +98,7 @@ def _why_checkpoint(run: Path, folder: Path) -> str | None:
         return "the run could not save all of its models, so it may be their only copy"
     if has_model(folder):
         return _why_base(folder) or "it has been used as a model, so a run elsewhere may need it"
-    if any(path.resolve().is_relative_to(folder.resolve()) for name in MODELS for path in (run / name).glob("*")):
+    if any(path.resolve().is_relative_to(folder.resolve()) for name in MODELS for path in entries(run / name, "*")):
         return "the run's result links to it"
     return None
 

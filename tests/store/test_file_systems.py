@@ -8,8 +8,11 @@ from unittest import mock
 import pytest
 
 from rlhf_cli import cli
+from rlhf_cli.distributed.checkpoint import newest_valid
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.store.bases import adapters_of
+from rlhf_cli.store.layout import has_checkpoint, has_model
 from tests.support.stand_in_project import load, stand_in_project
 
 
@@ -83,8 +86,9 @@ def test_several_nodes_cannot_each_put_their_time_into_the_run_directory(project
     assert "{now:" in capsys.readouterr().err
 
 
-def test_a_run_that_cannot_be_examined_is_not_taken_for_absent(tmp_path, monkeypatch):
-    """A new run would delete its checkpoints."""
+@pytest.mark.parametrize("look", [StoredRun.open, has_checkpoint, has_model, adapters_of, newest_valid])
+def test_what_cannot_be_examined_is_not_taken_for_absent(tmp_path, monkeypatch, look):
+    """Each of these decides whether weights are deleted."""
     stat = os.stat
 
     def stale(path, **options):
@@ -92,8 +96,8 @@ def test_a_run_that_cannot_be_examined_is_not_taken_for_absent(tmp_path, monkeyp
             raise OSError(errno.ESTALE, "Stale file handle")
         return stat(path, **options)
 
+    look(tmp_path / "absent")
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", stale)
         with pytest.raises(OSError, match="Stale"):
-            StoredRun.open(tmp_path)
-    assert not StoredRun.open(tmp_path / "absent").has_progress
+            look(tmp_path)

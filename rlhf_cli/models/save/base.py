@@ -12,8 +12,9 @@ from typing import Any
 from huggingface_hub import is_offline_mode, snapshot_download, try_to_load_from_cache
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
-from rlhf_cli.common.files import is_file, write_json
+from rlhf_cli.common.files import write_json
 from rlhf_cli.common.notices import fail_result, notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.store.artifacts import is_hub_id

@@ -15,7 +15,7 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, dot_natural_key, revert_weight_conversion
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
-from rlhf_cli.common.files import is_file
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.internals.of_transformers import ignored_tensors, using_weight_conversions
 from rlhf_cli.models.save.base import read_settings
