@@ -1,18 +1,31 @@
 # Sourced by the scripts that need a virtual environment with the package in it.
 
+is_new_enough() {
+    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
+}
+
+# find_python   prints a Python that can run the package. It prefers 3.14, for which vLLM has builds.
+find_python() {
+    local name
+    for name in python3.14 python3; do
+        if is_new_enough "$name"; then
+            command -v "$name"
+            return
+        fi
+    done
+    echo "error: Python 3.14 or newer is needed, and neither python3.14 nor python3 on the PATH is one" >&2
+    return 2
+}
+
 # activate_environment DIRECTORY [--isolated]   creates the environment if needed. Unless it is isolated, it uses a
 # torch that is installed already (in a GPU image, say) instead of a second one.
 activate_environment() {
     local python options=(--clear)
-    python="$(command -v python3 || true)"
-    [[ -n "$python" ]] ||
-        { echo "error: Python 3.14 or newer is needed, and python3 was not found" >&2; return 2; }
-    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' ||
-        { echo "error: Python 3.14 or newer is needed, $python is $("$python" -V)" >&2; return 2; }
     # activate is what venv writes last: without it an earlier start was interrupted, and --clear starts again.
     if [[ ! -x "$1/bin/python" || ! -f "$1/bin/activate" ]]; then
+        python="$(find_python)" || return
         "$python" -c 'import ensurepip' 2>/dev/null ||
-            { echo "error: $python cannot create environments; on Debian or Ubuntu, install python3-venv" >&2; return 2; }
+            { echo "error: $python cannot create environments; on Debian or Ubuntu, install its package for venv" >&2; return 2; }
         echo "creating $1"
         if [[ "${2:-}" != --isolated ]] && "$python" -c 'import torch' 2>/dev/null; then
             options+=(--system-site-packages)
@@ -35,6 +48,8 @@ setup() {
     want="$(cat "$root/pyproject.toml" "$root/scripts/tested-versions.txt" <(echo "$root") | sha256sum | cut -d' ' -f1)"
     for extra in base "$@"; do
         if ! grep -qsx "$want $extra" "$stamp"; then
+            is_new_enough python ||
+                { echo "error: $VIRTUAL_ENV has a Python before 3.14; delete or deactivate it" >&2; return 2; }
             echo "installing rlhf-cli${extras:+[$extras]} into $VIRTUAL_ENV"
             # The versions that the tests run with; but a torch that is there stays.
             versions="$VIRTUAL_ENV/tested-versions.txt"

@@ -4,4 +4,6 @@
 #   scripts/vllm.sh [DIRECTORY]      default: $RLHF_VLLM, or ~/.cache/rlhf/vllm
 set -euo pipefail
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
-PYTHONPATH="$root" exec python3 -m rlhf_cli.commands.install_vllm "$@"
+source "$root/scripts/setup.sh"
+python="$(find_python)"
+PYTHONPATH="$root" exec "$python" -m rlhf_cli.commands.install_vllm "$@"

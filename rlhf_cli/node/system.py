@@ -18,7 +18,6 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import EXIT_DONE, RlhfError
 
 TORCH_INDEX = "https://download.pytorch.org/whl"
-# For GPU nodes and `scripts/test.sh --cuda`. The version for CPUs is in scripts/tested-versions.txt.
 CUDA_TORCH = "2.16.0"
 LAST_TORCH_OF_BUILD = {"cu126": "2.14.1", "cu129": "2.13.0"}  # discontinued builds
 DEFAULT_BUILD = "cu132"

@@ -220,7 +220,7 @@ def test_the_api_and_setup_need_linux_too(node, monkeypatch):
         api.sft(config)
 
 
-@pytest.mark.parametrize(("has_python", "needed"), [(False, "Python 3.14"), (True, "python3-venv")])
+@pytest.mark.parametrize(("has_python", "needed"), [(False, "Python 3.14"), (True, "package for venv")])
 def test_setup_names_what_it_needs_to_create_an_environment(node, monkeypatch, has_python, needed):
     monkeypatch.setenv("FAIL", "ensurepip")
     if not has_python:
