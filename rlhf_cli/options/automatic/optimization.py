@@ -206,7 +206,7 @@ PPO_BATCH = AutomaticRule(
     "rollout_batch",
     PpoConfig,
     Phase.DATA,
-    {ROLLOUT_BATCH: f"128, or up to 1024 from {defaults.LARGE_MODEL_BILLIONS}B parameters"},
+    {ROLLOUT_BATCH: "128; up to 1024 for large models without a judge"},
     reads=(ROLLOUT_BATCH, NUM_PARAMETERS, HAS_JUDGE, NUM_ROWS, GROUP_SIZE),
     choose=choose_rollout_batch,
 )
