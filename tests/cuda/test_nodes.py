@@ -1,7 +1,6 @@
 """Ordinary nodes that lack a compiler, Python's headers or a recent driver."""
 
 import sys
-from importlib import metadata
 
 import pytest
 
@@ -40,8 +39,7 @@ def test_an_old_driver_gets_the_pip_command(node, command, tmp_path):
     for words in [*command, "--dry-run"], command, check:
         output = run(node._replace(driver="550.54.15"), words, exit_code=1)
         assert f"{sys.prefix}/bin/python" in output
-        tested = metadata.version("torch")
-        assert f"-m pip install torch=={tested}+cu126 --index-url https://download.pytorch.org/whl/cu126\n" in output
+        assert "-m pip install torch==2.14.1+cu126 --index-url https://download.pytorch.org/whl/cu126\n" in output
         assert 'File "' not in output
 
 
