@@ -281,7 +281,7 @@ def test_other_nodes_join_whenever_the_first_takes_the_directory(rlhf, monkeypat
             return call
 
         with monkeypatch.context() as patch:
-            for name in ("is_file", "glob", "read_text"):
+            for name in ("stat", "is_file", "glob", "read_text"):
                 patch.setattr(Path, name, looking(getattr(Path, name)))
             job.run_composed(second)
         run_first()

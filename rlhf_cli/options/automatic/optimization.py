@@ -206,7 +206,7 @@ PPO_BATCH = AutomaticRule(
     "rollout_batch",
     PpoConfig,
     Phase.DATA,
-    {ROLLOUT_BATCH: "128; up to 1024 for large models without a judge"},
+    {ROLLOUT_BATCH: f"128; up to 1024 from {defaults.LARGE_MODEL_BILLIONS}B, if no judge"},
     reads=(ROLLOUT_BATCH, NUM_PARAMETERS, HAS_JUDGE, NUM_ROWS, GROUP_SIZE),
     choose=choose_rollout_batch,
 )
