@@ -5,6 +5,7 @@ With `--dry-run N [RESUMED_RUN]` it is a single process that estimates steps and
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib
 import logging
@@ -65,6 +66,7 @@ def _imported(module: str) -> Any:
             return importlib.import_module(module)
     finally:
         gc.freeze()
+        atexit.register(gc.unfreeze)  # or Triton's bindings report the frozen objects as leaks
         gc.enable()
 
 

@@ -1,6 +1,7 @@
 """The imports with which a rank starts."""
 
 import importlib
+import subprocess
 import sys
 
 from transformers import LlamaConfig, LlamaForCausalLM
@@ -43,3 +44,9 @@ def test_saving_a_model_does_not_import_deepspeed(tmp_path, monkeypatch):
     save_model(model.config, model.state_dict(), tmp_path / "model", tokenizer)
     assert (tmp_path / "model/model.safetensors").is_file()
     assert "deepspeed" not in sys.modules
+
+
+def test_a_process_that_has_imported_a_stage_reports_no_leaks():
+    program = "from rlhf_cli.launch.worker import _imported; _imported('rlhf_cli.stages.sft')"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert "leaked" not in done.stderr
