@@ -11,7 +11,7 @@ import importlib
 import logging
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import deepspeed as ds
@@ -371,7 +371,7 @@ def gathered_for_generation(engine: Engine) -> Iterator[nn.Module]:
     was_training = module.training
     module.eval()
     try:
-        with gathered(module.parameters()), plain_kernels():
+        with gathered(module.parameters()), plain_kernels() if engine.ranks.device.type == "cpu" else nullcontext():
             yield module
     finally:
         module.train(was_training)

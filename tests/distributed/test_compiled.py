@@ -18,9 +18,9 @@ from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.lora import add_lora
+from rlhf_cli.models.lora import add_lora, merged_copies
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.ops import compiler, fused, onednn
+from rlhf_cli.ops import compiler, fused, low_rank, onednn
 from rlhf_cli.options.schema import LoraConfig
 from tests.support import rollout_cases, simulated_gpu
 from tests.support.dist_cases import make
@@ -171,6 +171,44 @@ def test_adapters_tiles_and_checkpointing_keep_their_gradients():
         calls.clear()
         assert_close(loss_and_gradients(model), expected)
     assert calls.count("_gate_gradients") == 2 * 8, "two blocks of eight tiles"
+
+
+def adapted(**settings):
+    model = add_lora(family_model("qwen2"), LoraConfig(enabled=True, r=2, **settings))  # some layers have a bias
+    enable_loss(model.train())
+    return model
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_fused"), [({}, 14), ({"use_rslora": True}, 14), ({"use_dora": True}, 0), ({"dropout": 0.1}, 0)]
+)
+def test_plain_adapters_add_in_place_with_the_gradients_of_peft(settings, num_fused):
+    model = noisy(adapted(**settings))
+    torch.manual_seed(0)
+    expected = loss_and_gradients(model)
+    with counting_kernels(), mock.patch.object(low_rank, "adapted_linear", wraps=low_rank.adapted_linear) as kernel:
+        assert ("adapters" in compile_alone(model)) == bool(num_fused)
+        kernel.reset_mock()
+        torch.manual_seed(0)
+        assert_close(loss_and_gradients(model), expected)
+    assert kernel.call_count == num_fused
+
+
+def test_a_new_adapter_leaves_the_logits_exactly_as_they_are():
+    model = adapted().bfloat16()
+    expected = model(batch()["input_ids"]).logits
+    with counting_kernels():
+        assert "adapters" in compile_alone(model)
+        assert torch.equal(model(batch()["input_ids"]).logits, expected)
+
+
+def test_a_merged_adapter_is_not_added_again():
+    model = noisy(adapted()).eval()
+    expected = model(batch()["input_ids"]).logits
+    with counting_kernels():
+        compile_alone(model)
+        with merged_copies(model):
+            torch.testing.assert_close(model(batch()["input_ids"]).logits, expected)
 
 
 @pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch has no oneDNN")
@@ -354,6 +392,23 @@ def test_zero3_trains_alike_and_generation_is_plain(ranks):
         with gathered_for_generation(engine) as model:
             model(input_ids=batch()["input_ids"])
         assert not calls
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("stage", [2, 3])
+def test_a_gpu_generates_with_the_compiled_kernels(ranks, stage):
+    model = noisy(adapted()).eval()
+    expected = model(batch()["input_ids"]).logits
+    engine = make(ranks, stage, model=model)
+    lines = []
+    with counting_kernels() as calls:
+        probe.compile_model(engine.module, engine.forward, True, ranks, lines.append, twin=engine.unhooked)
+        calls.clear()
+        engine.ranks = ranks._replace(device=torch.device("cuda"))
+        with gathered_for_generation(engine) as generating:
+            torch.testing.assert_close(generating(batch()["input_ids"]).logits, expected)
+    assert set(calls) == {"norm_formula", "gate_formula", "rotation_formula"}
+    assert ("adapters" in lines[0]) == (stage == 2), "ZeRO-3 gathers a weight when its module is called"
 
 
 def on_simulated_gpu(breaks_products):

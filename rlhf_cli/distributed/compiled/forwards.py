@@ -35,7 +35,7 @@ class Projections(NamedTuple):
 
 @contextmanager
 def plain_kernels() -> Iterator[None]:
-    """Inside, compiled models run their own code. Decoding has few rows, and is captured in CUDA graphs on a GPU."""
+    """Inside, compiled models run their own code. On a CPU, that is faster for the few rows of a decoding step."""
     token = _is_suspended.set(True)
     try:
         yield

@@ -1,9 +1,9 @@
 """Build the compiled kernels of a model, compare them with the plain code on its device, and install them.
 
-Compilation applies to the trained models and to the reference or teacher. Decoding, reward sources and vision towers
-run uncompiled. A layer is replaced only if it computes exactly our formula, so LayerNorm, remote code and the RoPE of
-gpt-oss, DeepSeek-V3 and Llama 4 keep their own code. The softmax is not fused in `rlhf distill`, or with an adapter on
-the head. The dry run plans memory for the uncompiled model, which needs more.
+Compilation applies to the trained models and to the reference or teacher, and on a GPU also when they generate. Reward
+sources and vision towers run uncompiled. A layer is replaced only if it computes exactly our formula, so LayerNorm,
+remote code and the RoPE of gpt-oss, DeepSeek-V3 and Llama 4 keep their own code. The softmax is not fused in
+`rlhf distill`, or with an adapter on the head. The dry run plans memory for the uncompiled model, which needs more.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.distributed.compiled.adapters import adapter_sites
 from rlhf_cli.distributed.compiled.forwards import Method, suspendable
 from rlhf_cli.distributed.compiled.head import has_wide_products, head_checks, sampling_check
-from rlhf_cli.distributed.compiled.sites import Check, as_list, find_sites, linear_sites
+from rlhf_cli.distributed.compiled.sites import Check, Site, as_list, find_sites, linear_sites
 from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
@@ -53,6 +54,7 @@ def compile_model(
     ranks: Ranks,
     say: Callable[[str], None],
     name: str = "model",
+    twin: nn.Module | None = None,
 ) -> bool:
     """Make a model use compiled kernels, unless they fail on any rank. All ranks call it.
 
@@ -60,13 +62,15 @@ def compile_model(
         call: The model after enable_loss or enable_scores, or its engine's forward.
         setting: model.compile.
         say: Gets a line about what is compiled.
+        twin: The model's modules without ZeRO-3's hooks, whose layers get the same kernels.
 
     Returns:
         Whether the model now uses them.
     """
     if not wants_compiling(setting, ranks.device):
         return False
-    sites = find_sites(model, partial(_run_once, model, call, ranks.device)) + linear_sites(model, ranks.device)
+    sites = find_sites(model, partial(_run_once, model, call, ranks.device))
+    sites += linear_sites(model, ranks.device) + adapter_sites(model)
     checks = [(site.part, check) for site in sites for check in site.checks]
     kernels = HeadKernels(compiled=True)
     checks += _head_checks(model, kernels, ranks.device)
@@ -76,9 +80,7 @@ def compile_model(
     if (problem := _agreed_problem(checks, ranks.device)) is not None:
         notify("slow_path", f"the {name} runs uncompiled, because {problem}; model.compile=false skips the attempt")
         return False
-    for site in sites:
-        plain = getattr(site.module, site.name).__func__
-        setattr(site.module, site.name, MethodType(suspendable(site.method, plain), site.module))
+    _install(sites, model, model if twin is None else twin)
     if any(has_wide_products(head.weight.dtype, ranks.device) for head in fused_heads(model)):
         wide = kernels._replace(wide_products=True)
         if (problem := _agreed_problem(_head_checks(model, wide, ranks.device), ranks.device)) is None:
@@ -88,6 +90,14 @@ def compile_model(
     use_head_kernels(model, kernels)
     say(f"{name}: compiled {', '.join(dict.fromkeys(part for part, _ in checks))}")
     return True
+
+
+def _install(sites: Sequence[Site], model: nn.Module, twin: nn.Module) -> None:
+    names = {module: name for name, module in model.named_modules()}
+    for site in sites:
+        method = suspendable(site.method, getattr(site.module, site.name).__func__)
+        for module in {site.module, twin.get_submodule(names[site.module])}:
+            setattr(module, site.name, MethodType(method, module))
 
 
 def compile_sampling(model: nn.Module, device: torch.device) -> None:

@@ -132,7 +132,7 @@ def _compile(models: Models) -> None:
     run = models.run
     setting = models.config.model.compile
     compile_one = partial(compile_model, setting=setting, ranks=run.ranks, say=run.say)
-    is_compiled = compile_one(models.policy.module, models.policy.forward, name="policy")
+    is_compiled = compile_one(models.policy.module, models.policy.forward, name="policy", twin=models.policy.unhooked)
     run.update_manifest(compiled=is_compiled)
     if not is_compiled:
         return
