@@ -6,7 +6,8 @@
 Each row runs another script of this folder, whose --help gives its method and whose own table goes to stderr. The
 machine must be idle. Memory is the peak resident size of the training process, including its imports.
 
-Where TRL has several ways to batch, each one runs, and the row names the fastest. Both ratios are against that one.
+Where TRL has several ways to batch, each one runs once, and the row names the fastest. Only that one runs again with
+--runs, and both ratios are against it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from harness.training import speed_with_reference
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SKIPPED_STEPS = 1
-SUPERVISED = f"--model {MODEL} --max-length 256 --micro-batch 4 --global-batch 16 --steps 3 --no-scaling"
+SUPERVISED = f"--model {MODEL} --max-length 256 --micro-batch 4 --global-batch 16 --steps 2 --no-scaling"
 RL_SCRIPTS = ("ppo.py", "grpo.py")
 SFT_VARIANTS = ("ours", "trl-sorted", "trl-rebalance", "trl-padding-free", "trl-single")
 PACKED_VARIANTS = ("ours+packing", "trl+packing", "trl+packing-single")
@@ -49,7 +50,7 @@ WORKLOADS = {
     "packed": Workload("SFT, packed in both programs", "sft.py", SUPERVISED, "hh", PACKED_VARIANTS),
     "rm": Workload("reward model", "rm.py", SUPERVISED, "hh", PAIR_VARIANTS),
     "dpo": Workload("DPO, including the reference pass", "dpo.py", SUPERVISED, "hh", PAIR_VARIANTS),
-    "grpo": Workload("GRPO, responses of up to 48 tokens", "grpo.py", "", "gsm8k", GRPO_VARIANTS),
+    "grpo": Workload("GRPO, responses of up to 48 tokens", "grpo.py", "--steps 2", "gsm8k", GRPO_VARIANTS),
     "grpo-long": Workload(
         "GRPO, responses of 192 tokens",
         "grpo.py",
@@ -57,7 +58,7 @@ WORKLOADS = {
         "gsm8k",
         GRPO_VARIANTS,
     ),
-    "ppo": Workload("PPO, responses of up to 32 tokens", "ppo.py", f"--model {MODEL} --steps 3", "hh"),
+    "ppo": Workload("PPO, responses of up to 32 tokens", "ppo.py", f"--model {MODEL}", "hh"),
     "ppo-long": Workload("PPO, responses of up to 192 tokens", "ppo.py", f"--model {MODEL} --response 192", "hh"),
     "ppo-ragged": Workload("PPO of a 7M Llama, varied lengths", "ppo.py", "--ragged --batch 32", None),
     "ppo-full": Workload("PPO of a 7M Llama, nearly equal lengths", "ppo.py", "--batch 32", None),
@@ -65,6 +66,17 @@ WORKLOADS = {
 
 
 def measure(workload: Workload, options: argparse.Namespace, work: Path) -> dict[str, list[Probe]]:
+    """Return the runs of ours and of TRL's fastest variant."""
+    ours, *candidates = workload.variants
+    if len(candidates) == 1 or options.runs == 1:
+        return run_variants(workload, options.runs, options, work)
+    first = run_variants(workload, 1, options, work)
+    theirs = max(candidates, key=lambda name: speed(workload, first[name][0]))
+    others = run_variants(workload._replace(variants=(ours, theirs)), options.runs - 1, options, work)
+    return {name: first[name] + runs for name, runs in others.items()}
+
+
+def run_variants(workload: Workload, num_runs: int, options: argparse.Namespace, work: Path) -> dict[str, list[Probe]]:
     """Run a workload's script, and return the runs of each variant."""
     if workload.script == "ppo.py":
         trl_env = options.trl_ppo_env or work / "trl-ppo-env"
@@ -72,7 +84,7 @@ def measure(workload: Workload, options: argparse.Namespace, work: Path) -> dict
         trl_env = options.trl_env or work / "trl-env"
     result = work / "metrics.json"
     command = [sys.executable, str(BENCHMARKS / workload.script), *workload.arguments.split()]
-    command += [f"--variants={','.join(workload.variants)}", f"--runs={options.runs}", f"--skip={SKIPPED_STEPS}"]
+    command += [f"--variants={','.join(workload.variants)}", f"--runs={num_runs}", f"--skip={SKIPPED_STEPS}"]
     command += [f"--trl-env={trl_env}", f"--json={result}"]
     if workload.data:
         command.append(f"--data={getattr(options, workload.data)}")
@@ -92,7 +104,7 @@ def speed(workload: Workload, probe: Probe) -> float:
 
 
 def table_row(workload: Workload, runs: dict[str, list[Probe]]) -> dict[str, str]:
-    ours, *candidates = workload.variants
+    ours, *candidates = runs
     speeds = {name: median(speed(workload, probe) for probe in probes) for name, probes in runs.items()}
     peaks = {name: median(probe.peak_mib for probe in probes) for name, probes in runs.items()}
     theirs = max(candidates, key=lambda name: speeds[name])
@@ -141,7 +153,7 @@ def main() -> None:
             workload = WORKLOADS[name]
             runs = measure(workload, options, work)
             rows.append(table_row(workload, runs))
-            for variant in workload.variants[:2]:
+            for variant in list(runs)[:2]:
                 workloads_by_versions.setdefault(versions(runs[variant][0]), []).append(name)
             print(f"\n{markdown(rows[-1:])}\n", file=sys.stderr, flush=True)
     print(f"{markdown(rows)}\n\nCPU: {describe_cpu()}")
