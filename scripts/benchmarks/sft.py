@@ -4,7 +4,6 @@
     python scripts/benchmarks/sft.py                              the comparison and 1 -> 2 ranks, on CPU
     python scripts/benchmarks/sft.py --variants ours,trl --runs 5
     python scripts/benchmarks/sft.py --trl-env ~/trl-env          keep TRL's environment for the next time
-    python scripts/benchmarks/sft.py --gpu                        MFU at 1B and 7B shapes; does nothing without CUDA
 
 All programs train the same random Llama on the same ragged documents in the same order, with the same batches, learning
 rate and number of threads, one after the other, several times in turn. Prints Markdown tables, writes all figures as

@@ -64,10 +64,7 @@ def square(x: int) -> int:
 def write_inputs(folder: Path, size: Size, num_ranks: int) -> None:
     """Write the models into `folder`/models, and the other files into `folder`."""
     dense = {"architectures": ["Qwen3ForCausalLM"]}
-    timed = Qwen3Config(**dense, **size.shape)
-    # Every id is a word, so that the text of a response has all its tokens.
-    all_words = [f"w{number}" for number in range(timed.vocab_size - len(FIRST_TOKENS))]
-    _write_model(folder / "models/timed", timed, all_words)
+    write_timed_model(folder / "models/timed", size)
     _write_model(folder / "models/small", Qwen3Config(**dense, **SMALL), WORDS)
     _write_model(folder / "models/agent", Qwen3Config(**dense, **SMALL | {"vocab_size": 16}), AGENT_WORDS)
     _write_model(folder / "models/windows", Qwen3Config(**dense, **SMALL, **WINDOWS), WORDS)
@@ -101,6 +98,12 @@ def write_inputs(folder: Path, size: Size, num_ranks: int) -> None:
     write_rows(folder / "image_text.jsonl", with_images)
     write_text(folder / "functions.py", FUNCTIONS)
     _write_chain_data(folder, size, num_ranks)
+
+
+def write_timed_model(directory: Path, size: Size) -> None:
+    """Write a Qwen3 of this size. Every id is a word, so that the text of a response has all its tokens."""
+    config = Qwen3Config(architectures=["Qwen3ForCausalLM"], **size.shape)
+    _write_model(directory, config, [f"w{number}" for number in range(config.vocab_size - len(FIRST_TOKENS))])
 
 
 def _write_chain_data(folder: Path, size: Size, num_ranks: int) -> None:

@@ -238,7 +238,8 @@ def compare(
     """
     chosen = {name: variants[name] for name in options.variants}
     python = trl_python(options, work) if any("trl" in program for program, _ in chosen.values()) else None
-    imports = training_imports_mib(stage, env, work)
+    is_on_cpu = env.get("CUDA_VISIBLE_DEVICES") == ""
+    imports = training_imports_mib(stage, env, work) if is_on_cpu else 0.0
     probes: dict[str, list[Probe]] = {name: [] for name in chosen}
 
     def measure(names: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""What every compared process notes about itself. Standard library only: it also runs in TRL's environment."""
+"""What every compared process notes about itself. It also runs in TRL's environment."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from typing import Any
 class Probe:
     """Memory and times of one training process.
 
-    imports_mib: most memory held once everything is imported; peak_mib: most memory held by the end of the last step.
+    imports_mib: most memory held once everything is imported; peak_mib: most memory held by the end of the last step,
+    which on a GPU is that of the tensors there.
     times: wall-clock second at the end of each optimizer step; tokens: real tokens of each; samples: documents or pairs
     of each; losses: of each. metrics: of each, by the names in our metrics.jsonl. cpu_times: as times, in CPU seconds.
     reference_seconds: wall-clock time of a reference pass over all rows before training.
@@ -32,9 +33,13 @@ class Probe:
     reference_seconds: float = 0.0
 
     def step_ended(self) -> None:
+        import torch
+
+        if torch.cuda.is_available():
+            torch.cuda.synchronize()
         self.times.append(time.time())
         self.cpu_times.append(time.process_time())
-        self.peak_mib = high_water_mib()
+        self.peak_mib = torch.cuda.max_memory_allocated() / 2**20 if torch.cuda.is_available() else high_water_mib()
 
     def write(self, path: str) -> None:
         Path(path).write_text(json.dumps(asdict(self)), encoding="utf-8")

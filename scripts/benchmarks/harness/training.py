@@ -1,4 +1,4 @@
-"""sft.py, rm.py and dpo.py: side by side with others, 1 -> 2 ranks, and MFU on a GPU."""
+"""sft.py, rm.py and dpo.py: side by side with others, and 1 -> 2 ranks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from harness import mfu
 from harness.compare import (
     TRL,
     Variants,
@@ -45,9 +44,7 @@ OTHER_WORK = ("trl+packing", "trl-defaults")
 def main(stage: str, about: str, variants: Variants) -> int:
     options = parse(stage, about, variants)
     with work_directory(options.work) as work:
-        env = environment(options.threads, work, gpu=options.gpu is not None)
-        if options.gpu is not None:
-            return mfu.main(stage, options, settings_of(stage, options), env, work)
+        env = environment(options.threads, work)
         job = {name: value for name, value in vars(options).items() if isinstance(value, int | float | str)}
         job |= {"stage": stage, "model": "model", "data": "in_order.jsonl", "result": "result.json", "packing": False,
                 "defaults": False, "batching": "sequential", "precompute": False}  # fmt: skip
@@ -80,9 +77,6 @@ def parse(stage: str, about: str, variants: Variants) -> argparse.Namespace:
     parser.add_argument("--data", type=Path, help="HH-RLHF pairs as JSON lines with `chosen` and `rejected`")
     add_common(parser, variants, ",".join(variants), TRL)
     parser.add_argument("--no-scaling", dest="scaling", action="store_false", help="leave 1 -> 2 ranks out")
-    parser.add_argument(
-        "--gpu", nargs="*", metavar="SHAPE", choices=list(mfu.SHAPES), help="1b 7b, or tiny (any machine)"
-    )
     options = parser.parse_args()
     check(parser, options, variants)
     if (options.model is None) != (options.data is None):

@@ -86,12 +86,13 @@ def continuous_batching(num_responses: int, prompt_tokens: int, response_tokens:
 def settings(job: dict[str, Any], scratch: str) -> trl.GRPOConfig:
     """TRL's own defaults, except for what both programs must have in common."""
     num_responses = job["prompts"] * job["group_size"]
+    has_gpu = torch.cuda.is_available()
     return trl.GRPOConfig(
         output_dir=scratch,
-        use_cpu=True,
-        bf16=False,
+        use_cpu=not has_gpu,
+        bf16=has_gpu,
         gradient_checkpointing=False,
-        model_init_kwargs={"dtype": "float32"},
+        model_init_kwargs={"dtype": "bfloat16" if has_gpu else "float32"},
         num_generations=job["group_size"],
         generation_batch_size=num_responses,
         per_device_train_batch_size=job["micro_batch"],

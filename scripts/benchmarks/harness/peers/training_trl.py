@@ -6,6 +6,7 @@ import tempfile
 import time
 from typing import Any
 
+import peft
 import torch
 import transformers
 import trl
@@ -71,6 +72,7 @@ def sorted_within_steps(rows: Dataset, tokenizer: Any, step_size: int) -> Datase
 def settings(job: dict[str, Any], scratch: str) -> dict[str, Any]:
     """TRL's own defaults, except for what all compared programs must have in common."""
     micro_batch = 1 if job["batching"] == "single" else job["micro_batch"]
+    has_gpu = torch.cuda.is_available()
     shared = {
         "output_dir": scratch,
         "max_length": job["max_length"],
@@ -84,9 +86,9 @@ def settings(job: dict[str, Any], scratch: str) -> dict[str, Any]:
         "save_strategy": "no",
         "report_to": "none",
         "disable_tqdm": True,
-        "use_cpu": True,
+        "use_cpu": not has_gpu,
         "seed": job["seed"],
-        "model_init_kwargs": {"dtype": "float32"},
+        "model_init_kwargs": {"dtype": "bfloat16" if has_gpu else "float32"},
     }
     if job["stage"] == "sft":
         shared |= {"packing": job["packing"], "padding_free": job["batching"] == "padding-free"}
@@ -101,6 +103,14 @@ def settings(job: dict[str, Any], scratch: str) -> dict[str, Any]:
 
 def step_size(job: dict[str, Any]) -> int:
     return job["global_batch"] // job["micro_batch"] * job["micro_batch"]
+
+
+def adapter(job: dict[str, Any]) -> peft.LoraConfig | None:
+    """The adapter of `lora=r16`, if the job has one."""
+    if not job.get("lora"):
+        return None
+    task_type = "SEQ_CLS" if job["stage"] == "rm" else "CAUSAL_LM"
+    return peft.LoraConfig(task_type=task_type, r=16, lora_alpha=32, target_modules="all-linear")
 
 
 def main(job: dict[str, Any]) -> None:
@@ -118,6 +128,7 @@ def main(job: dict[str, Any]) -> None:
             args=CONFIGS[job["stage"]](**settings(job, scratch)),
             train_dataset=rows,
             processing_class=tokenizer,
+            peft_config=adapter(job),
             callbacks=[Watch(probe)],
         )
         trainer.train()
