@@ -10,17 +10,18 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from rlhf_cli.commands.report.brief import read_briefly
-from rlhf_cli.commands.report.chain import ChainBox, make_chain
+from rlhf_cli.commands.report.chain import ChainBox, Lineage
 from rlhf_cli.commands.report.outdated import Outdated
-from rlhf_cli.commands.report.runs import RunRecord, find_runs, read_runs
+from rlhf_cli.commands.report.runs import RunRecord, by_start, find_runs
 from rlhf_cli.common.notices import WARNING, Notice, affecting_result, notify, stored_notices
 from rlhf_cli.common.wrapping import aligned, print_help, print_wrapped, terminal_width, text_width
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
 from rlhf_cli.options.schema.stages.info import REWARD
+from rlhf_cli.reporting.tables import short_names
 from rlhf_cli.store.layout import REPLACED
 from rlhf_cli.store.live import LiveState
 
@@ -45,10 +46,15 @@ MAX_PARENTS = 4  # in a row; the evaluation of a sweep has one for each run
 
 @dataclass(frozen=True)
 class RunStatus:
-    """A run, with its place in the chain and the state of its files."""
+    """What is shown of a run. Its manifest, config and logged metrics are not kept, since there may be many runs."""
 
-    run: RunRecord
+    path: Path
     box: ChainBox
+    live: LiveState
+    result: str
+    final_metrics: dict[str, float]
+    remarks: Sequence[str]
+    warnings: Sequence[Notice]
     is_result_missing: bool
     outdated_reasons: Sequence[str]
     size_bytes: int
@@ -60,8 +66,8 @@ class RunStatus:
             "result missing": self.is_result_missing,
             "outdated": self.box.is_outdated,
         }
-        progress = self.run.stored.live.progress
-        status = f"{self.run.status} at {progress.done}/{progress.total}" if progress else self.run.status
+        progress = self.live.progress
+        status = f"{self.box.status} at {progress.done}/{progress.total}" if progress else self.box.status
         return ", ".join([status, *(name for name, is_set in marks.items() if is_set)])
 
     @property
@@ -73,29 +79,15 @@ class RunStatus:
 
     def row(self) -> list[str]:
         """Return the cells under `COLUMNS`."""
-        result = self.box.metric or _other_result(self.run)
-        return [self.run.name, self.run.algorithm, self.state, result, self.parents, format_size(self.size_bytes)]
-
-    @property
-    def warnings(self) -> list[Notice]:
-        return affecting_result(stored_notices(self.run.manifest))
-
-    def remarks(self) -> Iterator[str]:
-        """Say how a run is doing, if its result is missing, and which policy that is unless it is the last one."""
-        if self.run.status in ("running", "killed", "unresponsive"):
-            yield _describe_life(self.run.stored.live)
-        if self.is_result_missing:
-            yield f"{self.run.manifest['output'].get('path')} is missing or incomplete"
-        if self.run.selection and not self.run.is_selection_routine:
-            yield self.run.selection
+        return [self.box.name, self.box.stage, self.state, self.result, self.parents, format_size(self.size_bytes)]
 
     def as_json(self) -> dict[str, object]:
-        live = self.run.stored.live
+        live = self.live
         return {
-            "run": self.run.name,
-            "path": str(self.run.path),
-            "stage": self.run.algorithm,
-            "status": self.run.status,
+            "run": self.box.name,
+            "path": str(self.path),
+            "stage": self.box.stage,
+            "status": self.box.status,
             "step": live.progress.done if live.progress else None,
             "total_steps": live.progress.total if live.progress else None,
             "seconds_left": live.seconds_left,
@@ -103,11 +95,21 @@ class RunStatus:
             "collapsed": self.box.has_collapsed,
             "result_missing": self.is_result_missing,
             "outdated": self.outdated_reasons,
-            "metrics": self.run.final_metrics,
+            "metrics": self.final_metrics,
             "parents": [{"role": role, "path": parent.key} for role, parent in self.box.parents],
             "size_bytes": self.size_bytes,
             "warnings": [{"code": warning.name, "message": warning.details} for warning in self.warnings],
         }
+
+
+def _remarks(run: RunRecord) -> Iterator[str]:
+    """Say how a run is doing, if its result is missing, and which policy that is unless it is the last one."""
+    if run.status in ("running", "killed", "unresponsive"):
+        yield _describe_life(run.stored.live)
+    if run.stored.missing_result is not None:
+        yield f"{run.manifest['output'].get('path')} is missing or incomplete"
+    if run.selection and not run.is_selection_routine:
+        yield run.selection
 
 
 def _describe_life(live: LiveState) -> str:
@@ -136,34 +138,47 @@ def main(arguments: list[str]) -> int:
     places = [argument for argument in arguments if argument != "--json"]
     if flags := [place for place in places if place.startswith("-")]:
         raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf status --help"))
-    runs = read_runs(find_runs([Path(place).expanduser() for place in places or ["runs"]]), read_briefly)
+    paths = by_start(find_runs([Path(place).expanduser() for place in places or ["runs"]]))
     if "--json" in arguments:
-        print(json.dumps([status.as_json() for status in _statuses_of(runs)], indent=2))
+        print(json.dumps([status.as_json() for status in _statuses_of(paths, short_names(paths))], indent=2))
     else:
-        root = _root_of(runs)
-        _print_table(_statuses_of([replace(run, name=str(run.path.relative_to(root))) for run in runs]), root)
+        root = _root_of(paths)
+        _print_table(_statuses_of(paths, [str(path.relative_to(root)) for path in paths]), root)
     return EXIT_DONE
 
 
-def _root_of(runs: Sequence[RunRecord]) -> Path:
+def _root_of(paths: Sequence[Path]) -> Path:
     """Return the directory from which the table's paths start: the current one, if it contains all runs."""
-    if all(Path.cwd() in run.path.parents for run in runs):
+    if all(Path.cwd() in path.parents for path in paths):
         return Path.cwd()
-    return Path(os.path.commonpath([run.path.parent for run in runs]))
+    return Path(os.path.commonpath([path.parent for path in paths]))
 
 
-def _statuses_of(runs: Sequence[RunRecord]) -> list[RunStatus]:
-    """Look up the state of these runs, and warn of the files that cannot be read."""
+def _statuses_of(paths: Sequence[Path], names: Sequence[str]) -> list[RunStatus]:
+    """Look up the state of these runs, one at a time, and warn of the files that cannot be read."""
     outdated = Outdated()
-    boxes = {box.key: box for step in make_chain(runs, outdated) for box in step}
+    lineage = Lineage(outdated)
     statuses = []
-    for run in runs:
-        is_missing = run.stored.missing_result is not None
-        statuses.append(RunStatus(run, boxes[str(run.path)], is_missing, outdated.reasons(run.path), _size(run.path)))
+    for run in map(read_briefly, paths, names, strict=True):
+        box = lineage.add(run)
+        status = RunStatus(
+            path=run.path,
+            box=box,
+            live=run.stored.live,
+            result=box.metric or _other_result(run),
+            final_metrics=run.final_metrics,
+            remarks=list(_remarks(run)),
+            warnings=affecting_result(stored_notices(run.manifest)),
+            is_result_missing=run.stored.missing_result is not None,
+            outdated_reasons=outdated.reasons(run.path),
+            size_bytes=_size(run.path),
+        )
+        statuses.append(status)
         for problem in run.problems:
             notify("unreadable_run", f"{run.name}: {problem}")
         if run.path in outdated.unchecked:
             notify("unreadable_run", f"{run.name}: its inputs could not be compared: {outdated.unchecked[run.path]}")
+    lineage.trace()
     return statuses
 
 
@@ -207,10 +222,10 @@ def _state_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
     remarks = defaultdict(list)
     reasons = defaultdict(list)
     for status in statuses:
-        for remark in status.remarks():
-            remarks[remark].append(status.run.name)
+        for remark in status.remarks:
+            remarks[remark].append(status.box.name)
         for reason in status.outdated_reasons:
-            reasons[reason].append(status.run.name)
+            reasons[reason].append(status.box.name)
     for remark, names in remarks.items():
         yield f"{', '.join(names)}: {remark}"
     for reason, names in reasons.items():
@@ -222,7 +237,7 @@ def _warning_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
     by_code: dict[str, list[tuple[str, Notice]]] = defaultdict(list)
     for status in statuses:
         for warning in status.warnings:
-            by_code[warning.name].append((status.run.name, warning))
+            by_code[warning.name].append((status.box.name, warning))
     is_summarized = False
     for code, raised in by_code.items():
         names = dict.fromkeys(name for name, _ in raised)
@@ -237,7 +252,7 @@ def _warning_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
 
 
 def _disk_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
-    for folder in sorted({status.run.path.parent / REPLACED for status in statuses}):
+    for folder in sorted({status.path.parent / REPLACED for status in statuses}):
         if folder.is_dir():
             yield f"{folder} holds {format_size(_size(folder))} of runs that were set aside"
 

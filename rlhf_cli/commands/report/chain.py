@@ -56,7 +56,10 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
 
     A parent that has been replaced since gets a box of its own.
     """
-    boxes = _Lineage(outdated or Outdated()).trace(runs)
+    lineage = Lineage(outdated or Outdated())
+    for run in runs:
+        lineage.add(run)
+    boxes = lineage.trace()
     for _ in boxes:  # enough for the longest chain, and finite if corrupt manifests form a cycle
         for box in boxes:
             box.depth = max((parent.depth + 1 for _, parent in box.parents if parent is not box), default=0)
@@ -64,27 +67,31 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
     return [[box for box in boxes if box.depth == depth] for depth in depths]
 
 
-class _Lineage:
+class Lineage:
     """Follows manifests from some runs to all that they were made from."""
 
     def __init__(self, outdated: Outdated):
         self._outdated = outdated
         self._boxes: dict[str, ChainBox] = {}
-        self._unvisited: list[tuple[ChainBox, Row]] = []  # with their manifests
+        self._unvisited: list[ChainBox] = []
 
-    def trace(self, runs: Sequence[RunRecord]) -> list[ChainBox]:
+    def add(self, run: RunRecord) -> ChainBox:
+        """Return the box of a run, which `trace` completes. The record is not kept."""
+        box = self._box(str(run.path), run.name, run.algorithm, run.status)
+        box.metric = key_metric(run)
+        box.listed = True
+        self._unvisited.append(box)
+        return box
+
+    def trace(self) -> list[ChainBox]:
         """Return a box for each run and each ancestor, linked to its parents."""
-        for run in runs:
-            box = self._box(str(run.path), run.name, run.algorithm, run.status)
-            box.metric = key_metric(run)
-            box.listed = True
-            self._unvisited.append((box, run.manifest))
         while self._unvisited:
-            self._visit(*self._unvisited.pop())
+            self._visit(self._unvisited.pop())
         return list(self._boxes.values())
 
-    def _visit(self, box: ChainBox, manifest: Row) -> None:
+    def _visit(self, box: ChainBox) -> None:
         run_dir = Path(box.key)
+        manifest = manifest_of(run_dir, [])
         box.is_outdated = bool(self._outdated.reasons(run_dir))
         box.has_collapsed = has_collapsed(manifest)
         replaced = {str(path) for path in self._outdated.replaced_parents(run_dir)}
@@ -106,7 +113,7 @@ class _Lineage:
             manifest = manifest_of(Path(key), [])  # a corrupt parent is shown as gone, since the report is not about it
             stage = str(manifest.get("stage", "run"))
             status = str(manifest.get("status", "gone"))
-            self._unvisited.append((self._box(key, _last_parts(key), stage, status), manifest))
+            self._unvisited.append(self._box(key, _last_parts(key), stage, status))
         return self._boxes[key]
 
     def _base_model(self, run_dir: Path, manifest: Row, replaced: set[str]) -> ChainBox | None:

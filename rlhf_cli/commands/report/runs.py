@@ -282,14 +282,15 @@ def _runs_below(place: Path, depth: int) -> Iterator[Path]:
         return  # a folder of somebody else
 
 
-def read_runs(paths: Sequence[Path], read: Callable[[Path, str], RunRecord] | None = None) -> list[RunRecord]:
-    """The runs in the order in which they were started; those without a known start come last.
+def by_start(paths: Iterable[Path]) -> list[Path]:
+    """The runs in the order in which they were started; those without a known start come last."""
+    return sorted(paths, key=lambda path: str(manifest_of(path, []).get("started") or "~"))
 
-    Args:
-        read: In place of `read_run`.
-    """
-    runs = map(read or read_run, paths, short_names(paths), strict=True)
-    return sorted(runs, key=lambda run: str(run.manifest.get("started") or "~"))
+
+def read_runs(paths: Sequence[Path]) -> list[RunRecord]:
+    """Read the runs, in the order of `by_start`."""
+    paths = by_start(paths)
+    return list(map(read_run, paths, short_names(paths), strict=True))
 
 
 def read_settings(path: Path, name: str) -> RunRecord:

@@ -60,6 +60,14 @@ def test_status_reads_neither_responses_nor_the_middle_of_the_metrics(tmp_path, 
     assert parse.call_count == 1 + 6
 
 
+def test_status_keeps_no_manifest_or_metrics_that_it_does_not_show(tmp_path):
+    unshown = {"note": "x" * 100_000}
+    for number in range(40):
+        make_run(tmp_path / f"run{number}", "ppo", [{"step": 1, "eval_reward": 1.0} | unshown], manifest=unshown)
+    status.main([str(tmp_path / "run0")])
+    assert peak_bytes(status.main, [str(tmp_path)]) < 2e6  # of 8 MB
+
+
 def test_a_report_keeps_only_the_texts_that_it_shows(tmp_path):
     path = make_run(tmp_path / "run", "generate", [])
     rows = ({"prompt": f"{'p' * 10_000} {i}", "response": f"{i} {'r' * 10_000}", "sample": 0} for i in range(600))
