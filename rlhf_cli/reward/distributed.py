@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from rlhf_cli.common.lazy_map import LazyMap
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import Ranks, any_rank, gather_objects, long_work, out_of_memory
 from rlhf_cli.errors import DataError, RlhfError, RunFailed
@@ -18,11 +19,11 @@ from rlhf_cli.reward.model.passes import texts_by_rank
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.shaping import Scores
-from rlhf_cli.reward.source import Progress, RewardSource, ScoredText
+from rlhf_cli.reward.source import Progress, RewardSource, ScoredText, group_indices, pack_groups
 from rlhf_cli.reward.where import score_applicable
 
 HEARTBEAT_SECONDS = 1.0
-TEXTS_AT_ONCE = 4096  # in memory, for a source that scores each text on its own
+TEXTS_AT_ONCE = 4096  # in a rank's memory, unless the source has its own `calls`
 
 
 def score_on_all_ranks(
@@ -51,20 +52,20 @@ def score_on_all_ranks(
     missing = {name: [i for i in range(len(texts)) if i not in known.get(name, ())] for name in by_source}
     configs = {source.name: settings for source, settings in called}
 
-    def score(source: RewardSource, indices: Sequence[int], report: Progress) -> dict[int, float]:
-        call = partial(source.score, gather=gather_results) if isinstance(source, ModelSource) else source.score
+    def score(source: RewardSource, indices: Sequence[int], report: Progress, **options: Any) -> dict[int, float]:
+        call = partial(source.score, **options)
         values = score_applicable(configs[source.name], call, [texts[i] for i in indices], report)
         return dict(zip(indices, values, strict=True))
 
-    def score_share(sources: Sequence[RewardSource]) -> tuple[dict[str, dict[int, float]], Any]:
-        scores: dict[str, dict[int, float]] = {source.name: {} for source in sources}
-        for source in sources:
+    def score_share() -> tuple[dict[str, dict[int, float]], Any]:
+        scores: dict[str, dict[int, float]] = {source.name: {} for source in others}
+        for source in others:
             for indices in own_calls(source, texts, missing[source.name], ranks):
                 scores[source.name] |= score(source, indices, progress)
         return scores, rewards.take_source_stats(skipped)
 
-    def ask(judge: RewardSource, report: Progress) -> tuple[dict[str, dict[int, float]], Any]:
-        return {judge.name: score(judge, missing[judge.name], report)}, rewards.take_source_stats(skipped)
+    def ask(source: RewardSource, indices: Sequence[int], report: Progress, **options: Any) -> tuple[Any, Any]:
+        return {source.name: score(source, indices, report, **options)}, rewards.take_source_stats(skipped)
 
     def record(scores: Mapping[str, Mapping[int, float]], stats: Any) -> None:
         rewards.add_stats(stats)
@@ -72,24 +73,40 @@ def score_on_all_ranks(
             by_source[name][list(values)] = torch.tensor(list(values.values()), dtype=torch.float64)
 
     record(known, {})
-    for sources in filter(None, (others, *([model] for model in models))):  # apart, since a model needs all ranks
-        for result in gather_results(partial(score_share, sources), is_long=sources is others and ranks.world_size > 1):
-            record(*result)
+    for result in gather_results(score_share, is_long=ranks.world_size > 1) if others else ():
+        record(*result)
+    for model in models:
+        for indices in own_calls(model, texts, missing[model.name], ranks):  # apart, since each call needs all ranks
+            for result in gather_results(partial(ask, model, indices, progress, gather=gather_results)):
+                record(*result)
     for judge in judges:
-        record(*on_main_rank(partial(ask, judge), ranks, progress))
+        parts = _in_whole_groups(texts, missing[judge.name])
+        for indices in parts:
+            record(*on_main_rank(partial(ask, judge, indices, is_part=indices is not parts[-1]), ranks, progress))
     return rewards.combine(texts, by_source)
 
 
 def own_calls(source: RewardSource, texts: Sequence[ScoredText], missing: list[int], ranks: Ranks) -> list[list[int]]:
     """The indices in each of this rank's calls of a source. Ranks take its `calls` in turn, or else single texts."""
     if isinstance(source, ModelSource):
-        return [texts_by_rank(texts, missing, ranks.world_size)[ranks.rank]]
+        parts = _in_parts(missing, TEXTS_AT_ONCE * ranks.world_size)
+        return [texts_by_rank(texts, part, ranks.world_size)[ranks.rank] for part in parts]
     calls = source.calls(texts) if hasattr(source, "calls") else None
     if calls is None:
-        mine = missing[ranks.rank :: ranks.world_size]
-        return [mine[start : start + TEXTS_AT_ONCE] for start in range(0, max(1, len(mine)), TEXTS_AT_ONCE)]
+        return _in_parts(missing[ranks.rank :: ranks.world_size], TEXTS_AT_ONCE)
     wanted = set(missing)
     return [[i for i in range(call.start, call.stop) if i in wanted] for call in calls[ranks.rank :: ranks.world_size]]
+
+
+def _in_parts(indices: list[int], size: int) -> list[list[int]]:
+    """Cut the indices into parts of `size`. There is always one."""
+    return [indices[start : start + size] for start in range(0, max(1, len(indices)), size)]
+
+
+def _in_whole_groups(texts: Sequence[ScoredText], indices: list[int]) -> list[list[int]]:
+    """Cut the indices between groups, into parts of up to `TEXTS_AT_ONCE`. There is always one."""
+    groups = group_indices(LazyMap(texts.__getitem__, indices))
+    return [indices[part] for part in pack_groups(map(len, groups), TEXTS_AT_ONCE)] or [[]]
 
 
 def total_metrics(rewards: Rewards) -> dict[str, float]:

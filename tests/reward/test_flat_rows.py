@@ -19,7 +19,7 @@ from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
 from rlhf_cli.reward.model.passes import pass_budget, plan_passes
-from rlhf_cli.reward.model.source import load_classifier
+from rlhf_cli.reward.model.source import ModelSource, load_classifier
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
 from tests.support.data_tokenizers import byte_bpe
@@ -144,6 +144,29 @@ def score_with_two_models(ranks, path):
 def test_ranks_make_as_many_passes_and_share_their_errors(run_on_ranks, tmp_path):
     found = run_on_ranks(2, f"{__name__}:score_with_two_models", path=str(write_model(tmp_path, "llama")))
     assert list(map(tuple, found)) == [(4, 4), (4, 8)]
+
+
+def score_in_parts(ranks, path):
+    """The first part has four of the seven texts. An error in it keeps both ranks from the second."""
+    rewards = open_rewards(config(path), CPU)
+    texts = TEXTS[:7]
+    whole = rewards.score(texts).total
+    with mock.patch("rlhf_cli.reward.distributed.TEXTS_AT_ONCE", 2):
+        with pytest.raises(DataError, match="in a pass"):
+            score_on_all_ranks(
+                rewards, texts, ranks, mock.Mock(side_effect=DataError("in a pass") if ranks.rank else None)
+            )
+        with mock.patch.object(ModelSource, "score", autospec=True, side_effect=ModelSource.score) as score:
+            torch.testing.assert_close(
+                score_on_all_ranks(rewards, texts, ranks, lambda _: None).total, whole, rtol=0, atol=1e-5
+            )
+    return [len(call.args[1]) for call in score.call_args_list]
+
+
+@pytest.mark.distributed
+def test_a_large_batch_reaches_the_model_in_parts(run_on_ranks, tmp_path):
+    sizes = run_on_ranks(2, f"{__name__}:score_in_parts", path=str(write_model(tmp_path, "llama")))
+    assert np.sum(sizes, 0).tolist() == [4, 3]
 
 
 def score_unevenly(ranks, path, placement):

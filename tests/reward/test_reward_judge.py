@@ -4,6 +4,7 @@ import json
 import re
 import time
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,11 +15,11 @@ from rlhf_cli.errors import CheckpointError, ConfigError, DataError, RunFailed
 from rlhf_cli.options.schema import JudgeConfig, RewardConfig, build
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.dry_run import Workload, try_sources
-from rlhf_cli.reward.judge.client import Judge, VerdictStore
+from rlhf_cli.reward.judge.client import MAX_FAILED_ROWS, Judge, VerdictStore
 from rlhf_cli.reward.judge.pairs import Pair, compare_pairs
 from rlhf_cli.reward.judge.position import MOSTLY_TIES, BothOrders, position_bias
 from rlhf_cli.reward.judge.prompts import Task, comparison_question
-from rlhf_cli.reward.judge.source import matches
+from rlhf_cli.reward.judge.source import JudgeSource, matches
 from rlhf_cli.reward.rewards import nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from tests.support.http_server import Server, completion, tagged, verdict
@@ -470,6 +471,34 @@ def rank_together(ranks, url):
     rewards = opened(url, {"type": "math"}, mode="rank", parallel=2)
     scored = score_on_all_ranks(rewards, texts("1", "333", "55555", answer=1), ranks, lambda count: None)
     return scored.total.tolist(), rewards.take_metrics()["reward_stats/judge/requests"]
+
+
+def judge_in_parts(ranks, url, prompts, responses, mode):
+    """The scores, and the number of texts in each call of the judge."""
+    batch = [text for prompt in prompts for text in texts(*responses, prompt=prompt)]
+    with (
+        mock.patch("rlhf_cli.reward.distributed.TEXTS_AT_ONCE", MAX_FAILED_ROWS),
+        mock.patch.object(JudgeSource, "score", autospec=True, side_effect=JudgeSource.score) as score,
+    ):
+        scored = score_on_all_ranks(opened(url, mode=mode), batch, ranks, lambda count: None)
+    return [nan_to_none(scored.total), [len(call.args[1]) for call in score.call_args_list]]
+
+
+def test_a_large_batch_reaches_the_judge_in_parts_of_whole_groups(server, run_on_ranks):
+    num_groups = MAX_FAILED_ROWS // 3
+    batch = {"prompts": list(map(str, range(num_groups + 1))), "responses": ["1", "333", "55555"]}
+    (found,) = run_on_ranks(1, f"{__name__}:judge_in_parts", url=server.url, mode="rank", **batch)
+    assert found == [[0, 0.5, 1] * (num_groups + 1), [3 * num_groups, 3]]
+
+
+def test_a_last_part_without_a_verdict_does_not_fail_its_batch(server, run_on_ranks):
+    server.answers = [refusing("unclear", completion("No idea."))]
+    size = MAX_FAILED_ROWS
+    prompts = [f"{word} {number}" for word in ("plain", "unclear") for number in range(size)]
+    (found,) = run_on_ranks(
+        1, f"{__name__}:judge_in_parts", url=server.url, mode="score", prompts=prompts, responses=["x"]
+    )
+    assert found == [[0.1] * size + [None] * size, [size, size]]
 
 
 def test_groups_stay_whole_and_parallel_is_a_total_over_ranks(server, run_on_ranks):
