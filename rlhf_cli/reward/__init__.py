@@ -4,7 +4,7 @@
 combined.
 """
 
-from rlhf_cli.reward.reasoning import split_reasoning
+from rlhf_cli.data.reasoning import split_reasoning
 from rlhf_cli.reward.rewards import Scorer, open_reward
 
 __all__ = ["Scorer", "open_reward", "split_reasoning"]

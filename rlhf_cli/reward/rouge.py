@@ -11,10 +11,10 @@ from itertools import pairwise
 from rapidfuzz.distance import LCSseq
 
 from rlhf_cli.common.words import split_words
+from rlhf_cli.data.reasoning import split_reasoning
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import reference_columns, reference_text
-from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, describe_text
 
 OTHER_WIDTH = re.compile(r"[\uff00-\uffef]+")  # full-width Latin letters and digits, and half-width kana

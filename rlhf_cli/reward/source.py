@@ -30,6 +30,14 @@ import torch
 
 from rlhf_cli.data.images import ImageRef, Images
 from rlhf_cli.data.parse.transcripts import without_separator
+from rlhf_cli.data.reasoning import (
+    BLOCKS,
+    left_open,
+    opening_in_text,
+    opening_in_tokens,
+    split_reasoning,
+    without_leading_reasoning,
+)
 from rlhf_cli.data.render.builtin_templates import TRANSCRIPT
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import Template, reply_frame
@@ -48,14 +56,6 @@ from rlhf_cli.data.shown_images import shown_prompt, with_marks
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.models.tokenizer import tokenizer_digest
 from rlhf_cli.reward.problems import problem_key
-from rlhf_cli.reward.reasoning import (
-    BLOCKS,
-    left_open,
-    opening_in_text,
-    opening_in_tokens,
-    split_reasoning,
-    without_leading_reasoning,
-)
 
 # Columns in files of responses.
 REASONING_MARKS = "reasoning_marks"

@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from rlhf_cli.data.reasoning import FENCED_CODE, QUOTED
 from rlhf_cli.data.render.renderer import ANSWER, CALLING, RESULT, TOOL, Renderer
 from rlhf_cli.data.rows import Message
 from rlhf_cli.environment.calls.arguments import checked_call
 from rlhf_cli.environment.calls.formats import Block, CallFormat
-from rlhf_cli.reward.reasoning import FENCED_CODE, QUOTED
 
 CODE_OR_QUOTE = re.compile(f"{FENCED_CODE}|{QUOTED}", re.MULTILINE)
 MALFORMED = (ValueError, LookupError, TypeError, RecursionError)  # what readers and a template's transforms raise

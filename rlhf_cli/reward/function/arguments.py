@@ -8,12 +8,12 @@ from typing import Any
 
 from rlhf_cli.data.parse.fields import find_column
 from rlhf_cli.data.prepare.prompts import Reply
+from rlhf_cli.data.reasoning import opening_in_tokens
 from rlhf_cli.data.render.clock import at_time, template_time
 from rlhf_cli.data.rows import original_row
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import VERL_REFERENCE, as_text, column_of, find_reference
-from rlhf_cli.reward.reasoning import opening_in_tokens
 from rlhf_cli.reward.source import ResponseFormat, ScoredText
 from rlhf_cli.store.artifacts import at_key, find
 

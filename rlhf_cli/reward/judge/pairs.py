@@ -12,6 +12,7 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.data.reasoning import without_leading_reasoning
 from rlhf_cli.data.rows import Message, answer_text, images_in
 from rlhf_cli.data.shown_images import with_marks
 from rlhf_cli.errors import DataError
@@ -28,7 +29,6 @@ from rlhf_cli.reward.judge.prompts import (
     first_share,
     image_marks,
 )
-from rlhf_cli.reward.reasoning import without_leading_reasoning
 from rlhf_cli.reward.source import Progress, ScoredText, Stats
 
 

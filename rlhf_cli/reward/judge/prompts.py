@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from rlhf_cli.data.images import ImageRef, Images
+from rlhf_cli.data.reasoning import split_reasoning
 from rlhf_cli.data.shown_images import data_uri
-from rlhf_cli.reward.reasoning import split_reasoning
 
 MAX_GRADE = 10
 MAX_REASON_CHARS = 300  # without a limit, a small model may ramble until it runs out of tokens

@@ -15,13 +15,13 @@ from pathlib import Path
 
 from rlhf_cli.common.children import signals_blocked
 from rlhf_cli.common.notices import notify
+from rlhf_cli.data.reasoning import split_reasoning
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import reference_columns, reference_text
 from rlhf_cli.reward.math.answers import find_answer, has_mark, read_reference, without_echo
 from rlhf_cli.reward.math.compare import compare_directly, in_asked_scale
 from rlhf_cli.reward.math.values import Answer, Value
-from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, describe_text
 
 PROCESS = Path(__file__).with_name("process.py")

@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, response_start
+from rlhf_cli.data.reasoning import split_reasoning
 from rlhf_cli.data.render.score_token import (
     scored_ending,
 )
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.reward.quality.probes import ProbeResult, changed_responses, describe_probes, probe_result
-from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 
 NUM_RESPONSES = 32  # each is scored seven times

@@ -7,12 +7,12 @@ from typing import Any
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.reasoning import ANY_MARK
 from rlhf_cli.data.render.renderer import THINK, renderer_for
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.automatic.facts import TEMPLATE, TRIALS
 from rlhf_cli.options.automatic.lengths import RESPONSE, SHORT_LIMIT, Trials
 from rlhf_cli.options.automatic.rule import Facts
-from rlhf_cli.reward.reasoning import ANY_MARK
 from rlhf_cli.reward.source import ResponseFormat, scored_response
 from rlhf_cli.training.run.session import Run
 
