@@ -43,6 +43,14 @@ class Parts(NamedTuple):
     final_answer: str
 
 
+class Stretch(NamedTuple):
+    """A reasoning block without its marks, or a text outside the blocks."""
+
+    text: str
+    is_reasoning: bool = False
+    is_unclosed: bool = False
+
+
 def split_reasoning(response: str) -> Parts:
     r"""Split a response into its reasoning and its final answer.
 
@@ -54,27 +62,34 @@ def split_reasoning(response: str) -> Parts:
     >>> split_reasoning("<think>It is 4, unless").final_answer
     ''
     """
-    if not ANY_MARK.search(response):
+    found = stretches(response)
+    thoughts = [stretch.text for stretch in found if stretch.is_reasoning]
+    if not thoughts:
         return Parts("", response)
-    thoughts = []
-    answers = []
+    answer = next((each.text for each in reversed(found) if not each.is_reasoning and each.text.strip()), "")
+    return Parts("\n".join(filter(None, map(str.strip, thoughts))), _without_blank_start(answer))
+
+
+def stretches(response: str) -> list[Stretch]:
+    """The reasoning blocks of a response and the texts around them, in order. Only the marks are omitted."""
+    if not ANY_MARK.search(response):
+        return [Stretch(response)]
+    found = []
     start = 0
     position = 0
     while mark := MARK_OR_DATA.search(response, position):
         position = mark.end()
         if mark["closing"]:
-            thoughts.append(response[start : mark.start()])
+            found.append(Stretch(response[start : mark.start()], is_reasoning=True))
             start = position
         elif mark["opening"]:
-            answers.append(response[start : mark.start()])
+            found.append(Stretch(response[start : mark.start()]))
             closing = CLOSINGS[mark["opening"]].search(response, position)
-            thoughts.append(response[position : closing.start() if closing else None])
+            thought = response[position : closing.start() if closing else None]
+            found.append(Stretch(thought, is_reasoning=True, is_unclosed=closing is None))
             position = closing.end() if closing else len(response)
             start = position
-    if not thoughts:
-        return Parts("", response)
-    answer = next((text for text in reversed([*answers, response[start:]]) if text.strip()), "")
-    return Parts("\n".join(filter(None, map(str.strip, thoughts))), _without_blank_start(answer))
+    return [*found, Stretch(response[start:])]
 
 
 def without_leading_reasoning(response: str) -> str:
