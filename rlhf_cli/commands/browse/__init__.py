@@ -1,5 +1,5 @@
-"""`rlhf browse`: a local page with the responses that an RL run has stored.
+"""`rlhf browse`: a local page with the responses that a run has stored.
 
-view.py reads the filters from a URL, and index.py finds the groups that match them. page.py puts these into page.html,
-and server.py serves it.
+files.py finds them, view.py reads the filters from a URL, and index.py finds the groups that match. page.py puts these
+into page.html, and server.py serves it.
 """

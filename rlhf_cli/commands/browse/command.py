@@ -11,6 +11,7 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 
+from rlhf_cli.commands.browse.files import response_files
 from rlhf_cli.commands.browse.index import Index
 from rlhf_cli.commands.browse.page import Pages
 from rlhf_cli.commands.browse.server import Server
@@ -19,7 +20,6 @@ from rlhf_cli.commands.report.runs import find_runs, read_runs
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.wrapping import print_help, print_wrapped
 from rlhf_cli.errors import EXIT_DONE, ConfigError, DataError, Problem, message
-from rlhf_cli.reporting.analysis.stored import evaluation_files, training_files
 from rlhf_cli.reporting.serving import read_keys
 
 DEFAULT_PORT = 8642
@@ -27,11 +27,11 @@ PAUSE_SECONDS = 0.05  # between two steps of indexing, in which a request gets i
 SECRET_FOLDER = Path("~/.cache/rlhf/browse")
 USAGE = "usage: rlhf browse RUN_DIR [port=N]"
 HELP = f"""\
-rlhf browse: read the responses of an RL run in a web browser
+rlhf browse: read the responses of a run in a web browser
 
 {USAGE}
 
-  RUN_DIR  a run of grpo, ppo, raft or distill, finished or not
+  RUN_DIR  a run of grpo, ppo, raft, distill, sft or dpo, finished or not, or of generate or evaluate
   port=N   the port on 127.0.0.1; 0 = any free one. Default: {DEFAULT_PORT}, or any free one if that is taken
 
 The page shows each group's responses side by side, with their scores, advantages and tool calls. It filters by
@@ -39,7 +39,7 @@ iteration, text, score and ending, and follows a prompt through the run. Reload 
 
 For a run on another node, forward the port: ssh -L {DEFAULT_PORT}:127.0.0.1:{DEFAULT_PORT} NODE
 
-exit codes: 0 stopped with Ctrl-C, 2 invalid arguments or not an RL run"""
+exit codes: 0 stopped with Ctrl-C, 2 invalid arguments or a run without responses"""
 
 
 def main(words: list[str]) -> int:
@@ -48,14 +48,15 @@ def main(words: list[str]) -> int:
         print_help(HELP)
         return EXIT_DONE
     run_dir, port = _read_arguments(words)
-    num_files = len(training_files(run_dir)) + len(evaluation_files(run_dir))
-    if not num_files:
+    if not _has_responses(run_dir):
         _require_rl_run(run_dir)
     index = Index(run_dir)
     with _open_server(Pages(index), _key(run_dir), port) as server:
         tell(f"reading the responses of {run_dir}")
         index.update()
         counts = f"{index.num_responses(TRAINING):,} training and {index.num_responses(HELD_OUT):,} held-out responses"
+        if index.unit != "iteration":
+            counts = f"{index.num_responses(TRAINING):,} responses"
         if index.pending:
             counts = "Older responses are still being read"
         with suppress(KeyboardInterrupt):
@@ -81,18 +82,22 @@ def _read_arguments(words: list[str]) -> tuple[Path, int | None]:
     return run_dir, port
 
 
+def _has_responses(run_dir: Path) -> bool:
+    return any(response_files(run_dir).by_split.values())
+
+
 def _require_rl_run(place: Path) -> None:
     """Accept a directory without responses only if it is a run that may still store some."""
     try:
-        runs = [run.path for run in read_runs(find_runs([place])) if run.is_rl]
+        runs = [run.path for run in read_runs(find_runs([place])) if run.is_rl or _has_responses(run.path)]
     except DataError:
         runs = []
     if place.resolve() in runs:
         return
-    advice = "give a run of grpo, ppo, raft or distill. `rlhf report` shows the samples of other stages"
+    advice = "give an RL run, a finished run of generate or evaluate, or a run of sft or dpo that has samples/"
     if runs:
         advice = f"give one of the runs in it, such as {os.path.relpath(runs[-1])}"
-    raise DataError(f"{place} is not an RL run; {advice}")
+    raise DataError(f"{place} has no stored responses; {advice}")
 
 
 def _key(run_dir: Path) -> str:

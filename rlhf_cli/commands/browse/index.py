@@ -12,20 +12,16 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.commands.browse.parts import Part, prompt_parts, response_parts, unparsed_text
+from rlhf_cli.commands.browse.files import Unit, response_files
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING, View
 from rlhf_cli.errors import ConfigError, Problem, RunFailed, visible
-from rlhf_cli.reporting.analysis.stored import (
-    StoredResponse,
-    evaluation_files,
-    response_of,
-    stream_responses,
-    training_files,
-)
+from rlhf_cli.reporting.analysis.stored import StoredResponse, response_of, stored_prompt, stream_responses
+from rlhf_cli.reporting.conversation.turns import Turn, read_turns
 
 RESPONSES_PER_PAGE = 96
 MAX_GROUPS_PER_PAGE = 24
 STEP_BYTES = 2 << 20  # indexed at a time, in whole files; a page waits for the current step
+SHOWN_DECIMALS = 3  # of a score
 UNUSED_COLUMNS = ("token_ids", "tools")
 # A file's responses have consecutive ids, and a group has the id of its first response. Long values have tables of
 # their own, so that a query reads only those that it filters by. `selected` holds the result of the last query.
@@ -77,7 +73,7 @@ class PendingFile(NamedTuple):
 
 
 class Group(NamedTuple):
-    """The responses to one prompt, from the highest score down, each with whether it matches the filters."""
+    """The responses to one prompt, each with whether it matches the filters. In RL, the highest score is first."""
 
     iteration: int
     prompt: str
@@ -108,11 +104,13 @@ class Index:
     """Not thread-safe. Nothing is written to the run directory.
 
     Attributes:
+        unit: See `ResponseFiles`.
         pending: The files that counts and selections still omit, the newest last.
     """
 
     def __init__(self, run_dir: Path):
         self.run_dir = run_dir
+        self.unit: Unit = "iteration"
         self.files: dict[str, dict[int, IndexedFile]] = {TRAINING: {}, HELD_OUT: {}}
         self.pending: list[PendingFile] = []
         self._next_id = 0
@@ -135,7 +133,9 @@ class Index:
         """Forget changed and removed files, and queue the unread ones. Reads a step, unless one is due anyway."""
         was_complete = not self.pending
         pending = []
-        for split, paths in ((TRAINING, training_files(self.run_dir)), (HELD_OUT, evaluation_files(self.run_dir))):
+        self.unit, by_split = response_files(self.run_dir)
+        for split in self.files:
+            paths = by_split.get(split, {})
             for iteration, file in list(self.files[split].items()):
                 if iteration not in paths or file.version != _version(paths[iteration]):
                     self._forget(split, iteration)
@@ -187,7 +187,7 @@ class Index:
         groups: dict[tuple[int, str], list[int]] = {}
         for id, response in enumerate(responses, start=file.ids.start):
             file.ids = range(file.ids.start, id + 1)
-            prompt = prompt_parts(response)
+            prompt = read_turns(stored_prompt(response.row), "user")
             key = _prompt_key(response, prompt)
             group = groups.setdefault((response.group, key), [])
             group.append(id)
@@ -196,12 +196,12 @@ class Index:
             file.largest_group = max(file.largest_group, len(group))
             file.sources.update(scores)
             file.endings.update([ending] if ending else [])
-            parts = [*response_parts(response), Part("text", "", unparsed_text(response))]
+            turns = read_turns(response.row["response"], "assistant") + read_turns(unparsed_text(response), "assistant")
             content = {name: value for name, value in response.row.items() if name not in UNUSED_COLUMNS}
             values = (id, group[0], split, iteration, key, ending, response.score)
             self._db.execute("INSERT INTO responses VALUES (?, ?, ?, ?, ?, ?, ?)", values)
             self._db.executemany("INSERT INTO scores VALUES (?, ?, ?)", [(id, *score) for score in scores.items()])
-            self._db.execute("INSERT INTO texts VALUES (?, ?)", (id, _searchable(parts)))
+            self._db.execute("INSERT INTO texts VALUES (?, ?)", (id, _searchable(turns)))
             self._db.execute("INSERT INTO prompt_texts VALUES (?, ?)", (id, _searchable(prompt)))
             self._db.execute("INSERT INTO contents VALUES (?, ?)", (id, json.dumps(content)))
 
@@ -217,7 +217,7 @@ class Index:
         view.check()
         if view.source and not self.pending and view.source not in (sources := self.sources(view.split)):
             known = ", ".join(sources) or "none"
-            raise ConfigError(Problem("source", f"got {view.source!r}; sources of the {view.split} responses: {known}"))
+            raise ConfigError(Problem("source", f"got {view.source!r}; sources of these responses: {known}"))
         self._match(view)
         totals = self._db.execute(
             "SELECT iteration, count(*), sum(is_match), count(score), total(score) FROM selected GROUP BY 1 ORDER BY 1"
@@ -257,13 +257,23 @@ class Index:
             )
 
     def _group(self, group_id: int, iteration: int) -> Group:
+        order = "selected.score DESC, id" if self.unit == "iteration" else "id"  # policies keep their columns
         rows = self._db.execute(
             "SELECT prompt, json, is_match FROM responses JOIN selected USING (id) JOIN contents USING (id)"
-            " WHERE responses.group_id = ? ORDER BY selected.score DESC, id",
+            f" WHERE responses.group_id = ? ORDER BY {order}",
             (group_id,),
         ).fetchall()
         responses = [(response_of(json.loads(content)), bool(is_match)) for _, content, is_match in rows]
         return Group(iteration, rows[0][0], responses)
+
+
+def unparsed_text(response: StoredResponse) -> str:
+    """What the policy sampled, if reasoning or tool calls were parsed from it; otherwise empty."""
+    if "sampled_text" not in response.row:
+        return ""
+    turns = read_turns(response.row["response"], "assistant")
+    is_parsed = any(part.kind in ("reasoning", "call") for turn in turns for part in turn.parts)
+    return response.text if is_parsed else ""
 
 
 def _version(path: Path) -> tuple[object, ...] | None:
@@ -274,7 +284,7 @@ def _version(path: Path) -> tuple[object, ...] | None:
     return path, status.st_ino, status.st_mtime_ns, status.st_size
 
 
-def _prompt_key(response: StoredResponse, prompt: Sequence[Part]) -> str:
+def _prompt_key(response: StoredResponse, prompt: Sequence[Turn]) -> str:
     """The prompt's row, or a digest of its content in the files of releases that did not store the row."""
     if response.prompt_row is not None:
         return str(response.prompt_row)
@@ -282,12 +292,15 @@ def _prompt_key(response: StoredResponse, prompt: Sequence[Part]) -> str:
 
 
 def _widened(limit: str, direction: int) -> float:
-    """A limit on the score that also admits its own value in float32, where 0.2 is 0.20000000298."""
+    """A limit that also admits the scores that are shown as it, and its own value in float32."""
     value = float(limit or 0)
-    return value + direction * abs(value) * 2**-23
+    is_shown_value = value != 0 and round(value, SHOWN_DECIMALS) == value  # no other score is shown as 0
+    rounding = 0.5 * 10**-SHOWN_DECIMALS if is_shown_value else 0.0
+    return value + direction * (rounding + abs(value) * 2**-23)
 
 
-def _searchable(parts: Sequence[Part]) -> bytes:
+def _searchable(turns: Sequence[Turn]) -> bytes:
+    parts = (part for turn in turns for part in turn.parts)
     return _folded("\n".join(Path(part.text).name if part.kind == "image" else part.text for part in parts))
 
 

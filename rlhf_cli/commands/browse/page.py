@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from hashlib import blake2b
 from pathlib import Path
+from typing import cast
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
 
 from rlhf_cli.commands.browse.charts import make_charts
-from rlhf_cli.commands.browse.index import Index
-from rlhf_cli.commands.browse.parts import prompt_parts, response_parts, unparsed_text
+from rlhf_cli.commands.browse.index import SHOWN_DECIMALS, Index, unparsed_text
 from rlhf_cli.commands.browse.view import SORTS, TRAINING, View, read_view
 from rlhf_cli.commands.report.images import row_images
+from rlhf_cli.commands.report.runs import manifest_of
 from rlhf_cli.data.kept_images import IMAGES
 from rlhf_cli.data.shown_images import name_mark
 from rlhf_cli.errors import ConfigError, visible
-from rlhf_cli.reporting.analysis.stored import StoredResponse
+from rlhf_cli.reporting import conversation
+from rlhf_cli.reporting.analysis.stored import StoredResponse, stored_prompt
+from rlhf_cli.reporting.conversation.prose import literal
+from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.store.record import Manifest
 
 MAX_PROBLEMS = 5
+STATUSES = {"complete": "Finished", "running": "Still running; reload for more", "failed": "Failed"}
 
 
 class Pages:
@@ -43,15 +49,15 @@ class Pages:
         )
         environment.filters["number"] = _number
         environment.globals |= {
-            "prompt_parts": prompt_parts,
-            "response_parts": response_parts,
+            "conversation": conversation,
+            "stored_prompt": stored_prompt,
             "unparsed_text": unparsed_text,
             "details": _details,
             "flags": _flags,
             "reference": _reference,
-            "split_at": _split_at,
-            "image_url": self._image_url,
-            "name_mark": name_mark,
+            "literal": literal,
+            "show_image": self._show_image,
+            "other_split": self._other_split,
             "sorts": SORTS,
             "View": View,
         }
@@ -75,6 +81,8 @@ class Pages:
         shown = view.split if view.split in index.files else TRAINING
         document = self._template.render(
             name=index.run_dir.resolve().name,
+            status=_status(index.run_dir),
+            unit=index.unit,
             counts={split: index.num_responses(split) for split in index.files},
             sources={"": "all sources"} | {name: name for name in index.sources(shown)},
             endings={"": "any"} | {name: name for name in index.endings(shown)},
@@ -88,14 +96,26 @@ class Pages:
         )
         return 400 if errors else 200, document
 
-    def _image_url(self, stored_path: str) -> str | None:
-        """None if the file no longer exists."""
+    def _show_image(self, stored_path: str) -> str:
+        mark = visible(name_mark(stored_path))
         paths = row_images({IMAGES: [stored_path]}, self.index.run_dir)
         if not paths or not os.path.isfile(paths[0]):
-            return None
+            return Markup('<span class="note">{} no longer exists</span>').format(mark)
         name = blake2b(bytes(Path(paths[0])), digest_size=16).hexdigest()
         self.images[name] = paths[0]
-        return f"image/{name}"
+        return Markup('<a href="image/{0}"><img src="image/{0}" alt="{1}" loading="lazy"/></a>').format(name, mark)
+
+    def _other_split(self, view: View, split: str) -> str:
+        """The URL of a split with the view's filters. Each split has its own prompts, iterations and sources."""
+        lacks_source = view.source and view.source not in self.index.sources(split)
+        dropped = ["prompt", "iteration", *(("source", "min_score", "max_score") if lacks_source else ())]
+        return view.url(split=split, **dict.fromkeys(dropped, ""))
+
+
+def _status(run_dir: Path) -> str:
+    """Whether the run has finished; empty for a directory without a manifest."""
+    status = StoredRun(run_dir, cast(Manifest, manifest_of(run_dir, []))).live.status
+    return STATUSES.get(status, f"Not finished: {status}") if status else ""
 
 
 def _shown(value: object) -> object:
@@ -110,12 +130,14 @@ def _number(value: float) -> str:
     ['1', '-0.123', '2e-05', '0', '1500']
     """
     value = float(f"{value:.7g}")  # so that a reward and its float32 score round alike
-    return f"{round(value, 3) or float(f'{value:.3g}') + 0:.12g}"
+    return f"{round(value, SHOWN_DECIMALS) or float(f'{value:.3g}') + 0:.12g}"
 
 
 def _details(response: StoredResponse) -> list[tuple[str, float]]:
     """The further numbers of a response, by name. Its reward is omitted if that is also its score."""
     names = {"reward": "reward", "rank": "rank", "tokens": "tokens", "kl": "KL", "lag": "lag"}
+    if "policy" in response.row:  # of `generate` or `evaluate`, where other columns are the dataset's
+        names = {"num_tokens": "tokens", "judge": "judge"}
     values = {
         label: value
         for name, label in names.items()
@@ -139,8 +161,3 @@ def _reference(response: StoredResponse) -> str:
     if value is None:
         return ""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-
-
-def _split_at(text: str, search: str) -> list[str]:
-    """The pieces of a text; every second one is an occurrence of `search`."""
-    return re.split(f"({re.escape(search)})", text, flags=re.IGNORECASE) if search else [text]

@@ -15,13 +15,14 @@ from rlhf_cli.common.messages import tell_error
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.shown_images import upright_file
 from rlhf_cli.errors import ConfigError, RlhfError
+from rlhf_cli.reporting.conversation import script_hash
 from rlhf_cli.reporting.serving import HEADERS, LOOPBACK_NAMES, Rejected, admit
 
 LOOPBACK = "127.0.0.1"
-# The page has no script, so none can run, whatever a response holds.
+# Only the page's own script can run, whatever a response holds.
 POLICY = (
-    "default-src 'none'; style-src 'unsafe-inline'; img-src 'self'; form-action 'self'; base-uri 'none';"
-    " frame-ancestors 'none'"
+    "default-src 'none'; script-src {}; style-src 'unsafe-inline'; img-src 'self'; form-action 'self';"
+    " base-uri 'none'; frame-ancestors 'none'"
 )
 TEXT = {"Content-Type": "text/plain; charset=utf-8"}
 
@@ -69,7 +70,7 @@ class Handler(BaseHTTPRequestHandler):
             reason = str(error) if isinstance(error, RlhfError) else "internal error; see the terminal"
             status, headers, body = 500, TEXT, reason.encode(errors="replace")
         self.send_response(status)
-        for name, value in (HEADERS | headers | {"Content-Security-Policy": POLICY}).items():
+        for name, value in (HEADERS | headers | {"Content-Security-Policy": POLICY.format(script_hash())}).items():
             self.send_header(name, value)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -79,6 +79,17 @@ def evaluation_files(run_dir: Path) -> dict[int, Path]:
     return numbered_files(run_dir / "samples", r"eval_([0-9]+)\.jsonl")
 
 
+def step_files(run_dir: Path) -> dict[int, Path]:
+    """The samples of a supervised stage, in order, by step."""
+    return numbered_files(run_dir / "samples", r"step_([0-9]+)\.jsonl")
+
+
+def stored_prompt(row: Mapping[str, Any]) -> Any:
+    """A row's prompt: its messages if the row has them, and otherwise its text."""
+    messages = row.get("prompt_messages")
+    return messages if isinstance(messages, list) else row.get("prompt")
+
+
 def read_responses(path: Path) -> ResponseFile:
     """Read one of these files. It is empty if a resumed run has just removed it. Raises OSError."""
     corrupt_lines: list[int] = []
@@ -108,6 +119,7 @@ def stream_responses(path: Path, on_corrupt: Callable[[int], None] = lambda numb
 def response_of(row: Mapping[str, Any], default_group: int = 0) -> StoredResponse:
     """Interpret a row. A value of the wrong type counts as missing."""
     scores = {name: _number(value) for name, value in row.items() if name.startswith(SOURCE_PREFIX)}
+    scores |= {name: _number(value) for name, value in (_typed(row.get("by_source"), dict) or {}).items()}
     group = _typed(row.get("group"), int)
     return StoredResponse(
         text=_sampled_text(row),

@@ -16,10 +16,11 @@ from rlhf_cli import cli
 from rlhf_cli.commands.browse import command, index
 from rlhf_cli.commands.browse.page import Pages
 from rlhf_cli.commands.browse.server import Server
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.training.run.commands import next_commands
 from tests.support import ROOT
-from tests.support.run_files import write_config
+from tests.support.run_files import write_config, write_manifest
 from tests.support.stored_runs import browsed, row, write_iteration
 
 
@@ -94,6 +95,27 @@ def test_a_large_run_shows_its_newest_responses_as_incomplete(tmp_path, monkeypa
     assert not any(part in text for part in ("Incomplete", "so far"))
 
 
+@pytest.mark.parametrize("name", ["responses.jsonl", "samples/step_00000005.jsonl"])
+def test_the_responses_of_other_stages_are_served(name, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    pages = []
+    monkeypatch.setattr(Server, "serve_forever", lambda server, _: pages.append(server.pages.render("")[1]))
+    write_rows(tmp_path / "run" / name, [{"prompt": "p", "response": "first"}, {"prompt": "q", "response": "second"}])
+    assert cli.main(["browse", str(tmp_path / "run"), "port=0"]) == 0
+    assert capsys.readouterr().out.startswith("2 responses")
+    assert ("second" in pages[0], "Held-out" in pages[0]) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("status", "shown"),
+    [("complete", "Finished"), ("running", "Still running"), ("interrupted", "Not finished: interrupted")],
+)
+def test_the_page_says_whether_the_run_has_finished(status, shown, tmp_path):
+    write_manifest(tmp_path, {"stage": "ppo", "status": status})
+    with browsed(tmp_path) as server:
+        assert f'id="status" class="note">{shown}' in get(server.url)[1]
+
+
 def test_a_run_keeps_its_key(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     assert command._key(Path("a")) == command._key(Path("a")) != command._key(Path("b"))
@@ -108,7 +130,7 @@ def test_a_run_keeps_its_key(tmp_path, monkeypatch):
         ("runs/ppo port=70000", "70000"),
         ("runs/ppo port=TAKEN", "TAKEN"),
         ("missing", "missing"),
-        ("runs/sft", "rlhf report"),
+        ("runs/sft", "no stored responses"),
         ("runs", "runs/ppo"),
     ],
 )

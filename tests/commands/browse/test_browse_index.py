@@ -85,9 +85,15 @@ def test_order(query, order, index, tmp_path):
 
 
 def test_a_limit_admits_its_own_value_in_float32(index, tmp_path):
-    write_iteration(tmp_path, 1, [row("a", float(np.float32(0.2))), row("b", 0.2001), row("c", float(np.float32(0.7)))])
+    write_iteration(tmp_path, 1, [row("a", float(np.float32(0.2))), row("b", 0.201), row("c", float(np.float32(0.7)))])
     assert matches(index, "max_score=0.2") == [["a"]]
     assert matches(index, "min_score=0.7") == [["c"]]
+
+
+def test_a_limit_admits_the_scores_that_are_shown_as_it(index, tmp_path):
+    write_iteration(tmp_path, 1, [row(str(score), score) for score in (0.4226, 0.4224, 0.4216, 0.4214, 2e-5, 0)])
+    assert matches(index, "min_score=0.422&max_score=0.422") == [["0.4224", "0.4216"]]
+    assert matches(index, "max_score=0") == [["0"]]
 
 
 def test_a_prompt_is_its_row_within_a_split(index, tmp_path):

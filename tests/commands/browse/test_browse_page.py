@@ -5,7 +5,9 @@ import time
 import pytest
 from PIL import Image
 
+from rlhf_cli.common.files import write_rows
 from tests.support.chromium import chromium
+from tests.support.screens import wait_for_frame
 from tests.support.stored_runs import browsed, row, write_evaluation, write_iteration
 
 MARKUP = (
@@ -46,8 +48,8 @@ def test_markup_stays_text_everywhere(driver, tmp_path):
         write_iteration(tmp_path, iteration, rows)
     with browsed(tmp_path) as server:
         driver.get(server.url + "?iteration=1")
-        assert texts(driver, ".prompt .label, .prompt .content, .reference .content") == [MARKUP] * 3
-        shown = texts(driver, ".response .content")
+        assert texts(driver, ".prompt .label, .prompt .formatted, .reference .content") == [MARKUP] * 3
+        shown = texts(driver, ".response :is(.formatted p, samp, .content)")
         assert shown == [MARKUP, MARKUP, f"{MARKUP}({MARKUP})", MARKUP, MARKUP, r"\x1b\u202e" + "w" * 500]
         assert texts(driver, ".source") == [f"{MARKUP} 1"] * 2
         driver.execute_script(
@@ -55,9 +57,9 @@ def test_markup_stays_text_everywhere(driver, tmp_path):
         )
         query = driver.execute_script("return new URLSearchParams(new FormData(document.forms[0])).toString()")
         driver.get(f"{server.url}?{query}")
-        assert texts(driver, "mark") == [MARKUP] * 6
+        assert texts(driver, "mark:not(.raw mark)") == [MARKUP] * 6
         assert texts(driver, "figcaption")[0].startswith(f"Mean {MARKUP}")
-        assert texts(driver, ".planted, script, img") == []
+        assert texts(driver, ".planted, main script, img") == []
         assert driver.execute_script("return document.body.scrollWidth <= innerWidth")
 
 
@@ -76,17 +78,61 @@ def test_filter_follow_a_prompt_and_see_a_new_iteration(driver, tmp_path):
         assert (left["y"], left["x"] < right["x"]) == (right["y"], True)
         driver.find_element("name", "text").send_keys("sure")
         driver.find_element("name", "iteration").send_keys("1")
-        click(driver, "button", server.url + "?iteration=1&text=sure")
+        click(driver, "form button", server.url + "?iteration=1&text=sure")
         assert texts(driver, "#count") == ["2 of 4 responses, in 2 groups"]
-        assert texts(driver, ".other .content") == ["no 17", "no 18"]
+        assert texts(driver, ".other .formatted") == ["no 17", "no 18"]
         assert texts(driver, ".advantage") == ["+0.5", "-0.5"] * 2
         write(3)
-        click(driver, ".follow", server.url + "?prompt=7&sort=oldest")
-        assert texts(driver, ".prompt") == ["question 7"]
-        assert texts(driver, ".response .content") == [f"{text} {i}7" for i in (1, 2, 3) for text in ("Sure!", "no")]
-        click(driver, ".plot a:last-child", server.url + "?prompt=7&iteration=3&sort=oldest")
-        click(driver, ".splits a:last-child", server.url + "?split=held-out")
-        assert texts(driver, "h2, .response .content") == ["Before training", "sure, held out"]
+        click(driver, ".follow", server.url + "?prompt=7&text=sure&sort=oldest")
+        assert texts(driver, ".prompt .formatted") == ["question 7"]
+        assert texts(driver, ".response .formatted") == [f"{text} {i}7" for i in (1, 2, 3) for text in ("Sure!", "no")]
+        click(driver, ".plot a:last-child", server.url + "?prompt=7&iteration=3&text=sure&sort=oldest")
+        click(driver, ".splits a:last-child", server.url + "?split=held-out&text=sure&sort=oldest")
+        assert texts(driver, "h2, .response .formatted") == ["Before training", "sure, held out"]
+
+
+def test_a_split_keeps_the_filters_that_it_can_apply(driver, tmp_path):
+    write_iteration(tmp_path, 1, [row("a", **{"reward/rm": 1})])
+    write_evaluation(tmp_path, 0, [row("a", **{"reward/rm": 1, "reward/gold": 1})])
+    with browsed(tmp_path) as server:
+        driver.get(server.url + "?prompt_text=q&source=rm&min_score=0")
+        click(driver, ".splits a:last-child", server.url + "?split=held-out&prompt_text=q&source=rm&min_score=0")
+        driver.get(server.url + "?split=held-out&prompt_text=q&source=gold&min_score=0")
+        click(driver, ".splits a:first-child", server.url + "?prompt_text=q")
+
+
+def test_an_evaluation_shows_its_policies_side_by_side(driver, tmp_path):
+    prompt = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hi"}]
+    shared = {"prompt": prompt, "prompt_row": 3, "sample": 0, "num_tokens": 2}
+    rows = [
+        shared | {"response": f"of {policy}", "policy": policy, "score": score, "by_source": {"gold": score}}
+        for policy, score in (("runs/sft", 0), ("runs/ppo", 1))
+    ]
+    write_rows(tmp_path / "responses.jsonl", rows)
+    with browsed(tmp_path) as server:
+        driver.get(server.url + "?source=gold&min_score=1")
+        assert texts(driver, "h2, .role") == ["Prompt 3", "system", "user"]
+        assert texts(driver, ".policy, .source") == ["runs/sft", "gold 0", "runs/ppo", "gold 1"]
+        assert texts(driver, ".other .formatted") == ["of runs/sft"]
+
+
+def test_a_long_response_expands_and_a_key_shows_its_raw_text(driver, tmp_path):
+    response = "<think>hidden</think>**bold**\n\n```\ncode\n```\n" + "line\n" * 100
+    write_iteration(tmp_path, 1, [row(response)])
+    with browsed(tmp_path) as server:
+        driver.get(server.url)
+        body = driver.find_element("css selector", ".body")
+        assert "hidden" not in body.text
+        assert "monospace" in body.find_element("css selector", "code").value_of_css_property("font-family")
+        wait_for_frame(driver)
+        body.find_element("css selector", ".expand").click()
+        window = body.find_element("css selector", ".window")
+        assert window.get_property("scrollHeight") == window.get_property("clientHeight")
+        driver.find_element("name", "text").send_keys("r")
+        assert "**bold**" not in body.text
+        driver.find_element("css selector", "h1").click()
+        driver.switch_to.active_element.send_keys("r")
+        assert window.text == response.strip()
 
 
 def test_a_copied_run_shows_its_own_images(driver, tmp_path):
