@@ -67,6 +67,11 @@ class RunMetrics:
     def panels(self) -> tuple[Panel, ...]:
         return self.info.panels
 
+    @property
+    def source_titles(self) -> dict[str, str]:
+        """What to call each reward source, by its name in the metrics."""
+        return source_labels(self.sources)
+
     def series(self, *names: str, against: str = "step") -> list[Point]:
         """The finite values of the first of these metrics that was logged, over another one."""
         if names == REWARD:  # a run that was resumed after an upgrade has only the older names from its start
@@ -401,7 +406,7 @@ def _source_panels(run: RunMetrics) -> dict[str, Panel]:
     """A panel for each reward source, rule and held-out subset of a run, by title."""
     keys = {key.removeprefix("eval_") for line in run.lines for key in line}
     keys -= {f"{key}_stderr" for key in keys}
-    labels = source_labels(run.sources)
+    labels = run.source_titles
     panels = []
     for key in sorted(keys):
         kind, _, name = key.partition("/")

@@ -10,12 +10,13 @@ from rlhf_cli.commands.report.conditions import GainConditions, gain_conditions
 from rlhf_cli.commands.report.curves import list_names
 from rlhf_cli.commands.report.legend import Legend
 from rlhf_cli.commands.report.ranking import Ranking, Setting, prompt_gains, ranking_table
+from rlhf_cli.commands.report.reward_names import measure_title
 from rlhf_cli.commands.report.runs import RunRecord, attempt, read_samples, with_scale
 from rlhf_cli.common.stats.means import Z_95, mean_over_seeds, t_quantile
 from rlhf_cli.options.schema.stages.info import EVAL_REWARD, KL
 from rlhf_cli.reporting.analysis.stored import evaluation_files
 from rlhf_cli.reporting.plots import Chart, Curve, Point
-from rlhf_cli.reporting.tables import Table, measure_name
+from rlhf_cli.reporting.tables import Table
 
 
 class Block(NamedTuple):
@@ -66,7 +67,7 @@ def _gain_chart(runs: Sequence[RunRecord], conditions: GainConditions, legend: L
         for run in runs
         if (points := _gain_points(run, conditions.measure))
     ]
-    title = f"Held-out gain in {measure_name(conditions.measure)}"
+    title = f"Held-out gain in {measure_title(runs[0], conditions.measure)}"
     note = with_scale("bands: 95% intervals", runs)
     return Chart(title, "iteration", "gain over the initial policy", curves, note=note)
 

@@ -13,7 +13,6 @@ from rlhf_cli.commands.report.runs import RunRecord, attempt
 from rlhf_cli.commands.report.stored_responses import Prompt
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
-from rlhf_cli.options.schema.reward import source_labels
 from rlhf_cli.options.schema.source_types import readers_of, type_of
 from rlhf_cli.runs.input_files import code_digests, recorded_inputs
 from rlhf_cli.store.history import history_of
@@ -57,12 +56,14 @@ class Source(NamedTuple):
         identity: Equal for sources that give the same scores.
         scale: As `RunRecord.reward_scale` for a reward model, and otherwise "".
         is_higher_better: Whether a higher score is known to be better.
+        scorer: Equal for sources whose scores differ at most in their scale.
     """
 
     label: str
     identity: str
     scale: str
     is_higher_better: bool
+    scorer: str
 
 
 def content_of(run: RunRecord, option: str, path: object) -> str:
@@ -107,19 +108,20 @@ def sampling_options(run: RunRecord) -> str:
 def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     """A run's sources by name. is_total: the stored scores include the weight and the clipping."""
     sources = {}
-    for number, (name, label) in enumerate(source_labels(run.sources).items()):
+    for number, (name, label) in enumerate(run.source_titles.items()):
         kind = type_of(run.sources[number])
         source = to_dict(RewardSourceConfig()) | run.sources[number]  # that of an environment is not stored
         read = [key for key in source if kind.reads(key) or not readers_of(key)]
         options = {key: source[key] for key in read if key not in NOT_SCORING}
         options["content"] = content_of(run, f"reward.sources[{number}].path", source["path"])
+        scorer = _as_key(options)
         options["normalized"] = run.normalizes_models and kind.is_model
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):
             options["total"] = [source["weight"], run.settings.get("reward.clip")]
         scale = run.reward_scale if kind.is_model else ""
         is_negated = is_total and source["weight"] < 0
         shown = f"{source['weight']:g} × {label}" if is_negated else label
-        sources[name] = Source(shown, _as_key(options), scale, is_negated or _is_higher_better(source))
+        sources[name] = Source(shown, _as_key(options), scale, is_negated or _is_higher_better(source), scorer)
     return sources
 
 

@@ -35,7 +35,7 @@ def chart_groups(runs: Sequence[RunRecord], legend: Legend) -> list[ChartGroup]:
         charts.sort(key=lambda chart: chart.x_label not in ("step", "iteration"))  # the page folds the last ones
         scales = {run.name: _scales(run) for run in shown if run.is_rl}
         parts = [part for chart in charts for part in _split_by_reward(chart, shown, scales)]
-        groups.append(ChartGroup(heading, [_recolored(part, shown, legend) for part in parts]))
+        groups.append(ChartGroup(heading, [_recolored(_noted(part, shown), shown, legend) for part in parts]))
     scored = [run for run in runs if "best_of_n" in run.score_summary]
     charts = [
         chart for run in scored for chart in best_of_n_charts(run.score_summary, legend.slots[run.name], run.name)
@@ -72,6 +72,13 @@ def _split_by_reward(
         )
         for slots in slots_by_scale.values()
     ]
+
+
+def _noted(chart: Chart, runs: Sequence[RunRecord]) -> Chart:
+    """Say why RAFT's reward in training differs from the mean of its stored responses."""
+    has_raft = any(runs[curve.slot].stage == "raft" and curve.kind != "held-out" for curve in chart.curves)
+    is_affected = has_raft and chart.y_label in REWARD_AXES
+    return chart._replace(note="RAFT in training: each prompt's first response") if is_affected else chart
 
 
 def list_names(runs: Sequence[RunRecord]) -> str:

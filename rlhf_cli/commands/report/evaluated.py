@@ -28,12 +28,18 @@ Identity = set[str | Path | Origin]
 
 
 class EvaluatedGain(NamedTuple):
-    """A gain in one reward. is_detail: it confirms nothing about the run, and matters only if it fell."""
+    """A gain in one reward.
+
+    Attributes:
+        is_detail: It confirms nothing about the run, and matters only if it fell.
+        is_repeated: An evaluation has measured a source that trained or selected the model.
+    """
 
     name: str
     gain: Mean
     is_higher_better: bool
     is_detail: bool
+    is_repeated: bool = False
 
     @property
     def has_fallen(self) -> bool:
@@ -59,6 +65,7 @@ class _Reward(NamedTuple):
         conditions: Equal for rewards whose scores can be paired.
         scores: Reads those of a policy. A negative weight is applied, so that higher is better.
         opponent: The policy with which the judge compared all others.
+        scorer: See `Source`.
     """
 
     label: str
@@ -68,6 +75,7 @@ class _Reward(NamedTuple):
     is_higher_better: bool = True
     is_total: bool = False
     opponent: str | None = None
+    scorer: str | None = None
 
 
 def evaluated_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> list[EvaluatedGain]:
@@ -156,12 +164,23 @@ def _of_evaluation(run: RunRecord, models: _Models, evaluation: RunRecord) -> It
     age, baseline = baselines[0]
     is_plain = age == 0 and len(results) == 1 and not run.delivers_average
     rewards = list(_rewards(evaluation, stored))
+    optimized = _optimized_scorers(run)
     for policy in results:
         pair = "" if is_plain else f"{policy} against {baseline}"
         for reward in (each for each in rewards if each.opponent in (None, policy, baseline)):
             if gain := _mean_gain(reward.scores(policy), reward.scores(baseline)):
                 name = _with_notes(reward.label, *reward.notes, pair)
-                yield EvaluatedGain(name, gain, reward.is_higher_better, reward.is_total or age > 0)
+                is_detail = reward.is_total or age > 0
+                yield EvaluatedGain(name, gain, reward.is_higher_better, is_detail, reward.scorer in optimized)
+
+
+def _optimized_scorers(run: RunRecord) -> set[str]:
+    pairs = zip(reward_sources(run).items(), run.sources, strict=True)
+    return {source.scorer for (name, source), options in pairs if _is_optimized(run, name, options)}
+
+
+def _is_optimized(run: RunRecord, name: str, options: Row) -> bool:
+    return bool(options.get("weight", 1)) or name == run.settings.get("eval.select_by")
 
 
 def _scores_in_evaluation(
@@ -203,7 +222,8 @@ def _rewards(evaluation: RunRecord, stored: Row) -> Iterator[_Reward]:
     for (name, source), options in zip(sources.items(), evaluation.sources, strict=True):
         read = partial(scores, None, 1) if is_total else partial(scores, name, options.get("weight", 1))
         conditions = (source.identity, is_total, sampling_options(evaluation), frozenset(prompts))
-        yield _Reward(source.label, conditions, read, _notes(source, options), source.is_higher_better)
+        notes = _notes(source, options)
+        yield _Reward(source.label, conditions, read, notes, source.is_higher_better, scorer=source.scorer)
     if not is_total:
         yield _Reward(f"the total reward of {evaluation.name}", (evaluation.path, REWARD), totals, is_total=True)
     yield _Reward("the win rate by the judge", (evaluation.path, JUDGE), verdicts, opponent=first)
@@ -234,7 +254,7 @@ def _own_sources(run: RunRecord) -> Iterator[tuple[Measure, bool, dict[Prompt, f
             for step in (0, run.delivered)
         )
         label = _with_notes(f"held-out {source.label}", *_notes(source, options))
-        is_optimized = bool(weight) or name == run.settings.get("eval.select_by")
+        is_optimized = _is_optimized(run, name, options)
         yield Measure(label, source.is_higher_better, source.identity), is_optimized, before, after
 
 
@@ -257,8 +277,11 @@ def _mean_gain(after: dict[Prompt, float], before: dict[Prompt, float]) -> Mean 
 
 
 def _notes(source: Source, options: dict[str, str]) -> list[str | None]:
-    """Describe a source. One without a name gets its path, since two functions may both be called `reward`."""
-    return ["" if options.get("name") else options.get("path"), source.scale and f"{source.scale} scale"]
+    """Describe a source. A function without a name gets its path, since two may both be called `reward`."""
+    return [
+        "" if options.get("name") or source.scale else options.get("path"),
+        source.scale and f"{source.scale} scale",
+    ]
 
 
 def _with_notes(name: str, *notes: str | None) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from rlhf_cli.commands.report.runs import RunRecord
@@ -35,7 +36,9 @@ def finding_tables(runs: Sequence[RunRecord]) -> list[tuple[str, list[FindingTab
     found = []
     for run in runs:
         try:
-            tables = [table for analysis in _analyses(run) for table in _tables(analysis) if table.rows]
+            tables = [
+                table for analysis in _analyses(run) for table in _tables(analysis, run.source_titles) if table.rows
+            ]
         except Exception as error:  # the rest of the page is still of use
             run.problems.append(f"{run.path}: {FINDINGS} or the stored responses cannot be analyzed ({error!r})")
             continue
@@ -50,16 +53,14 @@ def _analyses(run: RunRecord) -> list[Analysis]:
     return stored or (analyze_run(run.path) if run.is_rl else [])
 
 
-def _tables(analysis: Analysis) -> list[FindingTable]:
+def _tables(analysis: Analysis, titles: Mapping[str, str]) -> list[FindingTable]:
     note = f". {describe_filters(analysis)}" if analysis.filters else ""
     caption = f"Changed from {analysis.before} to {analysis.after}{note}"
     changed = FindingTable(caption, list(map(_row, analysis.changed)))
     if not analysis.favored:
         return [changed]
-    return [
-        FindingTable(f"Favored and penalized: {describe_basis(analysis)}{note}", list(map(_row, analysis.favored))),
-        changed,
-    ]
+    favored = [_row(replace(each, source=titles.get(str(each.source), each.source))) for each in analysis.favored]
+    return [FindingTable(f"Favored and penalized: {describe_basis(analysis)}{note}", favored), changed]
 
 
 def _row(finding: Finding) -> FindingRow:

@@ -94,7 +94,8 @@ def gain_charts(
     charts = []
     first_of_source: dict[str, Conditions] = {}
     for conditions, drawn in sorted(curves.items(), key=lambda entry: -len(entry[1])):
-        source, _, scale, _ = drawn[0][0].source
+        source = drawn[0][0].source.label
+        scale = drawn[0][0].source.scale
         lines = [curve for _, curve in drawn]
         y_label = f"gain in {source} over the initial policy" + (f" ({scale} scale)" if scale else "")
         note = f"{len(conditions.prompts):,} prompts; bands: ± 1 standard error"

@@ -29,6 +29,7 @@ from rlhf_cli.commands.report.results import (
     utc_words,
     without_empty_columns,
 )
+from rlhf_cli.commands.report.reward_names import with_reward_names
 from rlhf_cli.commands.report.rivals import cross_checked
 from rlhf_cli.commands.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.commands.report.settings import automatic_values, differences, settings
@@ -37,7 +38,8 @@ from rlhf_cli.common.files import write_text
 from rlhf_cli.common.notices import RESULT, WARNING
 from rlhf_cli.errors import DataError, require_local, visible
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.reporting import plots
+from rlhf_cli.reporting import conversation, plots
+from rlhf_cli.reporting.analysis.stored import stored_prompt
 from rlhf_cli.reporting.score_tables import judge_remarks, score_remarks
 from rlhf_cli.store.history import history_of
 from rlhf_cli.store.manifest import utc_now
@@ -66,6 +68,7 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
     """The HTML document. Its charts are also written to `figures`, if that is given."""
     from rlhf_cli.commands.report.findings import finding_tables  # other commands do not wait for numpy
 
+    runs = with_reward_names(runs)
     times = {run.name: seconds for run in runs if (seconds := phases(run))}
     outdated = Outdated()
     legend = Legend(runs)  # this and the sections below may add problems
@@ -95,7 +98,7 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
         chain=draw_chain(chain),
         results=results(runs),
         notes=_notes(runs, outdated),
-        opinions=[(run.name, run.opinion, run.case_images) for run in runs if run.opinion is not None],
+        opinions=[(run.name, run.opinion, run.cases) for run in runs if run.opinion is not None],
         findings=findings,
         gains=gains,
         gain_remarks=gain_remarks,
@@ -111,6 +114,8 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
         provenance=provenance(runs),
         as_number=plots.as_number,
         as_svg=as_svg,
+        conversation=conversation,
+        stored_prompt=stored_prompt,
         without_empty_columns=without_empty_columns,
     )
     return document.strip() + "\n"

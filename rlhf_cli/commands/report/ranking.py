@@ -18,6 +18,7 @@ from string import ascii_uppercase
 from typing import NamedTuple
 
 from rlhf_cli.commands.report.conditions import GainConditions, gain_conditions, group_by_seed, selected_measure
+from rlhf_cli.commands.report.reward_names import measure_title
 from rlhf_cli.commands.report.runs import RunRecord, attempt
 from rlhf_cli.commands.report.settings import differing_options
 from rlhf_cli.commands.report.stored_responses import Prompt, Responses
@@ -26,7 +27,7 @@ from rlhf_cli.common.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
 from rlhf_cli.options.schema.stages.info import EVAL_REWARD
 from rlhf_cli.options.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.reporting.plots import as_number
-from rlhf_cli.reporting.tables import Cell, Table, measure_name, truncated, with_error, with_interval
+from rlhf_cli.reporting.tables import Cell, Table, truncated, with_error, with_interval
 from rlhf_cli.store.history import history_of
 
 
@@ -143,7 +144,8 @@ def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
     for number, (conditions, members) in enumerate(ranked.items()):
         rounds, index = divmod(number, len(ascii_uppercase))
         letter = ascii_uppercase[index] * (rounds + 1) if len(ranked) > 1 else ""
-        verdict, winner = _verdict(members, measure_name(conditions.measure)) if len(members) > 1 else ("", None)
+        measure = measure_title(members[0].runs[0], conditions.measure)
+        verdict, winner = _verdict(members, measure) if len(members) > 1 else ("", None)
         ranked_groups.append(RankedGroup(letter, conditions, members, verdict, winner))
     unranked = [setting for setting in settings if not any(setting in members for members in ranked.values())]
     return Ranking(ranked_groups, unranked)

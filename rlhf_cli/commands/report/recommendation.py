@@ -6,7 +6,6 @@ A model is recommended only among runs whose gains can be compared, so each such
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.commands.report.chain import ChainBox
@@ -16,12 +15,12 @@ from rlhf_cli.commands.report.outdated import Outdated, shown_path
 from rlhf_cli.commands.report.ranking import RankedGroup, Ranking, Setting, describe_differences, is_positive
 from rlhf_cli.commands.report.responses import ResponseTable, before_and_after
 from rlhf_cli.commands.report.results import key_change
+from rlhf_cli.commands.report.reward_names import measure_title
 from rlhf_cli.commands.report.runs import RunRecord
 from rlhf_cli.common.notices import affecting_result, stored_notices
 from rlhf_cli.common.stats.means import mean_over_seeds
-from rlhf_cli.options.schema.reward import source_labels
 from rlhf_cli.options.schema.stages.info import CONTINUED
-from rlhf_cli.reporting.tables import measure_name, with_interval
+from rlhf_cli.reporting.tables import with_interval
 
 WEIGHT_ROLES = ("policy", "base", "adapter", CONTINUED)  # of the parents whose weights a run starts from
 USE = "Use"
@@ -92,7 +91,9 @@ def _final_runs(runs: Sequence[RunRecord], chain: Sequence[Sequence[ChainBox]]) 
 def _of_only_model(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated) -> Recommendation:
     result = key_change(run) or "It has no metrics."
     fallen = [each for each in evaluated_gains(run, runs, outdated) if each.has_fallen]
-    advice = _objection(Setting(run.name, [run]), fallen) or "The final model is"
+    is_last = all(other.status in ("complete", "failed") for other in runs if other.info.trains)
+    neutral = "The final model is" if is_last else "The latest finished model is"
+    advice = _objection(Setting(run.name, [run]), fallen) or neutral
     remarks = [
         f"There is a clear loss of {with_interval(each.gain)} in {each.name}." if each.is_loss else _change(each)
         for each in fallen
@@ -108,7 +109,7 @@ def _of_setting(best: Setting, group: RankedGroup, runs: Sequence[RunRecord], ou
     is_alternative = best is group.alternative
     members = [member for setting in group.settings for member in setting.runs]
     scope = f"{group.name}: {list_names(members)}; reward: {_reward_name(run)}" if group.name else ""
-    measure = measure_name(group.conditions.measure)
+    measure = measure_title(run, group.conditions.measure)
     verdict = [group.verdict] if group.verdict and not is_alternative else []
     if best.gain.mean <= 0:
         result = f"No gain in held-out {measure}: {best.label} has {with_interval(best.gain)}"
@@ -131,11 +132,14 @@ def _of_setting(best: Setting, group: RankedGroup, runs: Sequence[RunRecord], ou
     advice = _objection(best, measured) or advice
     if best.is_sound and not run.has_weights:
         advice = f"The weights are missing; {'another candidate' if is_alternative else 'the best run'} was"
-    gains = [f"{with_interval(each.gain)} in {each.name}" for each in rewards]
+    repeated = [each for each in rewards if each.is_repeated and not each.is_loss]
+    others = [each for each in rewards if each not in repeated]
+    gains = [f"{with_interval(each.gain)} in {each.name}" for each in others]
     gains.append(f"{with_interval(best.gain)} in held-out {measure}")
     result = f"{' and '.join(gains)} over {_initial_model(run)}"
-    changes = [_change(each) for each in measured if not each.is_higher_better]
-    remarks = [_describe_reward(run, rewards), *changes, _describe_interval(best, run, measure), *verdict, *caveats]
+    changes = [f"An evaluation measures it again: {with_interval(each.gain)} in {each.name}." for each in repeated]
+    changes += [_change(each) for each in measured if not each.is_higher_better]
+    remarks = [_describe_reward(run, others), *changes, _describe_interval(best, run, measure), *verdict, *caveats]
     responses = before_and_after(run)
     return Recommendation(scope, advice, _model_path(run), result, remarks, responses, advice == USE and not caveats)
 
@@ -169,7 +173,9 @@ def _describe_interval(setting: Setting, run: RunRecord, measure: str) -> str:
 def _describe_reward(run: RunRecord, evaluated: Sequence[EvaluatedGain]) -> str:
     select_by = run.settings.get("eval.select_by")
     scale = f", on the {run.reward_scale} scale" if run.reward_scale else ""
-    reward = f"{select_by} (eval.select_by)" if select_by else f"the training reward ({_reward_name(run)}){scale}"
+    reward = (
+        f"{_reward_name(run)} (eval.select_by)" if select_by else f"the training reward ({_reward_name(run)}){scale}"
+    )
     text = f"The held-out gain is measured by {reward}."
     if evaluated:
         return f"{text} Only a reward that neither trained nor selected the model can confirm it."
@@ -210,11 +216,9 @@ def _initial_model(run: RunRecord) -> str:
 def _reward_name(run: RunRecord) -> str:
     """Name the sources in which a run's gain is measured."""
     if source := run.settings.get("eval.select_by"):
-        return str(source)
+        return run.source_titles.get(source, str(source))
     names = []
-    for label, source in zip(source_labels(run.sources).values(), run.sources, strict=True):
-        is_unnamed = source.get("path") and not source.get("name") and not source.get("function")
-        name = Path(str(source["path"])).name if is_unnamed else label
+    for name, source in zip(run.source_titles.values(), run.sources, strict=True):
         if weight := source.get("weight", 1):
             names.append(name if weight == 1 else f"{weight} × {name}")
     return " + ".join(names) or "from the episodes"

@@ -7,8 +7,9 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from rlhf_cli.commands.report.evaluated import Measure, evaluated_gains, evaluated_scores
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import RankedGroup, Ranking, Setting, comparison_limits, is_positive, paired_lead
+from rlhf_cli.commands.report.reward_names import measure_title
 from rlhf_cli.commands.report.runs import RunRecord
-from rlhf_cli.reporting.tables import measure_name, with_interval
+from rlhf_cli.reporting.tables import with_interval
 
 UNLESS_LOWER = " (where lower may be better)"
 # By the conditions of each measure: the measure, and the setting with its scores in place of its gains.
@@ -43,7 +44,7 @@ def _checked(group: RankedGroup, runs: Sequence[RunRecord], outdated: Outdated) 
         objections.append(f"it is clearly below its initial policy in {', '.join(fallen)}")
     if not objections:
         return group
-    gain = f"{best.label} gains {with_interval(best.gain)} in {measure_name(group.conditions.measure)}"
+    gain = f"{best.label} gains {with_interval(best.gain)} in {measure_title(best.runs[0], group.conditions.measure)}"
     verdict = f"No winner: the rewards disagree. {gain}, but {'; '.join(objections)}."
     candidates = (rival for rival in ahead or rivals if is_positive(rival.gain) and not falls(rival))
     return group._replace(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import fnmatch
 import json
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from operator import itemgetter
@@ -17,6 +17,7 @@ from rlhf_cli.commands.report.stored_responses import RESPONSES, ResponseIndex, 
 from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.common.stats.means import mean_of
+from rlhf_cli.data.kept_images import IMAGES
 from rlhf_cli.distributed.process import FailureReport, read_failures
 from rlhf_cli.errors import DataError, RlhfError, message
 from rlhf_cli.options.schema import flatten, public
@@ -25,7 +26,7 @@ from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.reward import OWN_MOMENTS
 from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.options.schema.stages.info import Panel
-from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files, numbered_files
+from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files, numbered_files, step_files
 from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.reporting.score_tables import (
     SUMMARY,
@@ -53,7 +54,7 @@ Group = Literal["supervised", "policies", "students", "others"]
 class RunRecord(RunMetrics):
     """config, manifest: {} where there is none; samples: the first ones and the result's, with the step of the policy
     that wrote them; evaluation: the newest one of a reward model; comparison: of an evaluate run; opinion: of people,
-    in a run of annotate; case_images: the paths for each of the opinion's cases; problems: what could not be read;
+    in a run of annotate; cases: the opinion's, in full and with their images; problems: what could not be read;
     failure: the message of the rank that failed first; requested: the config without the values that the run derived.
     """
 
@@ -66,10 +67,15 @@ class RunRecord(RunMetrics):
     comparison: Table | None = None
     opinion: Opinion | None = None
     failure: str = ""
-    case_images: Sequence[list[str]] = ()
+    cases: Sequence[Row] = ()
     score_summary: Row = field(default_factory=dict)
     requested: Row = field(default_factory=dict)
     accuracy_tables: Sequence[Table] = ()  # of an evaluate run
+    reward_names: Mapping[str, str] = field(default_factory=dict)  # of its sources on a page; see reward_names.py
+
+    @property
+    def source_titles(self) -> dict[str, str]:
+        return super().source_titles | dict(self.reward_names)
 
     @cached_property
     def responses(self) -> ResponseIndex:
@@ -326,7 +332,7 @@ def read_run(path: Path, name: str) -> RunRecord:
         return attempt(read, default, file, problems) if file.is_file() else default
 
     # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.
-    files = list((evaluation_files(path) or numbered_files(path / "samples", r"step_([0-9]+)\.jsonl")).items())
+    files = list((evaluation_files(path) or step_files(path)).items())
     evaluations = numbered_files(path / "evaluation", r"step_([0-9]+)\.json")
     metrics = manifest.get("metrics")
     of_model = as_number(metrics.get("best_step", metrics.get("best_iteration"))) if isinstance(metrics, dict) else None
@@ -336,11 +342,12 @@ def read_run(path: Path, name: str) -> RunRecord:
         reversed(evaluations.values()), None
     )
 
-    def annotated(annotation: Row) -> tuple[Opinion | None, list[list[str]]]:
-        return opinion(annotation), [row_images(case, path) for case in annotation.get("disagreements", [])]
+    def annotated(annotation: Row) -> tuple[Opinion | None, list[Row]]:
+        cases = annotation.get("disagreements", [])
+        return opinion(annotation), [case | {IMAGES: row_images(case, path)} for case in cases]
 
-    unannotated: tuple[Opinion | None, list[list[str]]] = (None, [])
-    of_raters, case_images = content(path / "annotation.json", annotated, unannotated)
+    unannotated: tuple[Opinion | None, list[Row]] = (None, [])
+    of_raters, cases = content(path / "annotation.json", annotated, unannotated)
     failures: list[FailureReport] = []
     if manifest.get("status") != "complete":
         failures = attempt(lambda: read_failures(path), [], path / "logs", problems)
@@ -354,7 +361,7 @@ def read_run(path: Path, name: str) -> RunRecord:
         comparison=compared,
         accuracy_tables=content(path / "evaluation.json", benchmark_tables, []) if compared else [],
         opinion=of_raters,
-        case_images=case_images,
+        cases=cases,
         score_summary=content(path / SUMMARY, _checked_summary, {}),
         failure=message(manifest.get("failure") or "") or of_rank,
     )

@@ -14,16 +14,14 @@ from typing import Any
 from rlhf_cli.commands.report.images import image_key, row_images
 from rlhf_cli.common.lines import row_at
 from rlhf_cli.data.kept_images import IMAGES, with_text
-from rlhf_cli.data.parse.messages import parse_messages
-from rlhf_cli.data.rows import Message, plain_prompt, transcript
-from rlhf_cli.errors import RlhfError
+from rlhf_cli.data.rows import Message, plain_prompt
 from rlhf_cli.reporting.plots import Row, as_number
 from rlhf_cli.reporting.tables import JUDGE
 
 RESPONSES = "responses.jsonl"
 
 Prompt = bytes  # a digest of its text, its images, and how often it has occurred in the file before
-Responses = dict[Prompt, Row]  # rows with the texts of prompt and response, the paths of the images, perhaps a score
+Responses = dict[Prompt, Row]  # stored rows, with the paths of the images and perhaps a score
 
 
 class ResponseIndex:
@@ -84,7 +82,7 @@ class _PromptKeys:
         self._seen = Counter[bytes]()
 
     def of(self, shown: Row) -> Prompt:
-        content = ascii([shown["prompt"], *map(image_key, shown[IMAGES])])
+        content = ascii([_prompt_text(shown.get("prompt")), *map(image_key, shown[IMAGES])])
         digest = blake2b(content.encode(), digest_size=16).digest()
         turn = self._seen[digest]
         self._seen[digest] += 1
@@ -92,16 +90,7 @@ class _PromptKeys:
 
 
 def _shown(row: Row, run_dir: Path) -> Row:
-    texts = {"prompt": _prompt_text(row.get("prompt")), "response": _response_text(row["response"])}
-    return row | texts | {IMAGES: row_images(row, run_dir)}
-
-
-def _response_text(response: Any) -> str:
-    """The text of a response, or of the messages of an episode."""
-    try:
-        return response if isinstance(response, str) else transcript(parse_messages(response, "response"))
-    except RlhfError:
-        return str(response)
+    return row | {IMAGES: row_images(row, run_dir)}
 
 
 def _prompt_text(prompt: Any) -> str:

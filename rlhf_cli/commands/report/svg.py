@@ -16,6 +16,7 @@ from rlhf_cli.reporting.plots import COLOURS, GRID, STYLE, Chart, draw_axes, dra
 
 # In inches. The margins are fixed, because a constrained layout takes twice as long.
 SIZES = {"small": (4.2, 2.8), "medium": (6.0, 2.8), "large": (7.0, 3.8)}
+NARROW = 4.2  # the width at which labels can be read on a phone
 LEFT = 0.72
 BOTTOM = 0.45
 TOP = 0.2
@@ -25,14 +26,24 @@ PART = "part:"  # begins the id of an artist that belongs to a curve or an alarm
 def as_svg(chart: Chart, classes: Callable[[str], str], size: str = "small") -> Markup:
     """Render a chart for a page that defines --s0 to --s7 and --rule.
 
+    A wide chart comes twice, as `svg.on-desktop` and `svg.on-phone`, since its labels shrink with it.
+
     Args:
         classes: Returns the CSS classes for the name of a curve, or of an alarm's run.
         size: A key of SIZES.
     """
+    width, height = SIZES[size]
+    if width <= NARROW:
+        return Markup(_render(chart, classes, width, height))
+    wide = _render(chart, classes, width, height).replace("<svg", '<svg class="on-desktop"', 1)
+    narrow = _render(chart, classes, NARROW, height).replace("<svg", '<svg class="on-phone"', 1)
+    return Markup(wide + narrow)
+
+
+def _render(chart: Chart, classes: Callable[[str], str], width: float, height: float) -> str:
     import matplotlib
     from matplotlib.figure import Figure
 
-    width, height = SIZES[size]
     out = io.StringIO()
     with matplotlib.rc_context(STYLE), without_glyph_warnings():  # the browser chooses the font
         figure = Figure(figsize=(width, height))
@@ -45,7 +56,7 @@ def as_svg(chart: Chart, classes: Callable[[str], str], size: str = "small") -> 
         name, tooltip = parts[int(match[1])]
         return f'<g class="{classes(name)}"><title>{html.escape(visible(tooltip))}</title>'
 
-    return Markup(re.sub(rf'<g id="{PART}(\d+)">', opening, _in_page_style(out.getvalue())))
+    return re.sub(rf'<g id="{PART}(\d+)">', opening, _in_page_style(out.getvalue()))
 
 
 def _draw_parts(axes: Any, chart: Chart) -> list[tuple[str, str]]:

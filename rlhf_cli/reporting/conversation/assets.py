@@ -20,7 +20,7 @@ def stylesheet() -> Markup:
 
 
 def script() -> Markup:
-    """The content of a `<script>` element at the end of the body."""
+    """The content of a `<script>` element at the end of the body. Like the stylesheet, it is valid in XML too."""
     return Markup(files(__package__).joinpath("conversation.js").read_text(encoding="utf-8"))
 
 

@@ -12,8 +12,8 @@
     const isExpanded = conversation.classList.contains("expanded");
     const isNeeded = isExpanded || frame.scrollHeight > frame.clientHeight + 1;
     let button = conversation.querySelector(".expand");
-    if (!button && !isNeeded) return;
     if (!button) {
+      if (!isNeeded) return;
       button = Object.assign(document.createElement("button"), {type: "button", className: "expand"});
       conversation.append(button);
     }

@@ -74,8 +74,8 @@ def test_a_report_keeps_only_the_texts_that_it_shows(tmp_path):
     write_rows(path / "responses.jsonl", rows)
     page = render([read_run(path, "run")])
     numbers = [str(number) for number in range(0, 600, 100)]
-    assert re.findall(r"ppp (\d+)", page) == numbers
-    assert re.findall(r"(\d+) rrr", page) == numbers
+    assert re.findall(r"ppp (\d+)</p>", page) == numbers
+    assert re.findall(r"(\d+) r+</p>", page) == numbers
     peak = peak_bytes(lambda: render([read_run(path, "run")]))
     (path / "responses.jsonl").unlink()
     assert peak - peak_bytes(lambda: render([read_run(path, "run")])) < 1e6  # of 12 MB

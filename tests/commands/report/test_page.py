@@ -70,7 +70,7 @@ def advice(section):
 
 
 def exchanges(section):
-    return [words(element) for element in section.iter("div") if "text" in element.get("class", "").split()]
+    return [words(element) for element in section.iter("div") if element.get("class") == "formatted"]
 
 
 def test_the_best_model_comes_first_with_its_own_responses(tmp_path, monkeypatch):
@@ -78,7 +78,7 @@ def test_the_best_model_comes_first_with_its_own_responses(tmp_path, monkeypatch
     trained(tmp_path / "fast", LARGE, delivered=2, optim={"lr": 0.2})
     section = first_screen(tmp_path, monkeypatch)
     assert advice(section) == ["Use fast/model"]
-    assert "+1.200 (0.975 to 1.425) in held-out reward over start" in words(section)
+    assert "+1.200 (0.975 to 1.425) in held-out rm over start" in words(section)
     assert "iteration 2 of 4" in words(section)
     assert exchanges(section) == ["p1", "1 after 0", "1 after 2", "p2", "2 after 0", "2 after 2"]
 
@@ -109,7 +109,7 @@ def evaluated(run, source, gains, step=4, baseline="start", name="evaluation", p
 @pytest.mark.parametrize(
     ("gains", "expected", "result"),
     [
-        (LARGE, "Use a/model", "+1.200 (0.975 to 1.425) in gold and +0.200 (0.070 to 0.330) in held-out reward"),
+        (LARGE, "Use a/model", "+1.200 (0.975 to 1.425) in gold and +0.200 (0.070 to 0.330) in held-out rm"),
         ([1, -1, 1, -1], "Use a/model", "There is no clear gain in gold."),
         (LOSS, "An evaluated reward fell; check a/model", "-1.200 (-1.425 to -0.975) in gold"),
     ],
@@ -645,7 +645,7 @@ def test_a_click_hides_a_run_in_a_browser(tmp_path):
             return marks, driver.execute_script(shown, "#results tbody th"), struck
 
         driver.get((tmp_path / "report.html").as_uri())
-        assert driver.find_elements("css selector", ".planted, script, b") == []
+        assert driver.find_elements("css selector", ".planted, main script, b") == []
         assert driver.find_element("css selector", "#recommendation .prompt").text == f"p1{MARKUP}"
         marks, rows, struck = seen()
         assert min(marks) > 0

@@ -233,7 +233,7 @@ def test_the_report_leads_with_the_comparison_and_marks_collapsed_runs(sweep, ca
     comparison = page.find(".//section[@id='comparison']")
     marks = [row.get("class").partition("of-runs")[0].strip() for row in comparison.iterfind(".//tbody/tr")]
     assert marks == ["winner", "", "unsound"]
-    assert next(comparison.iter("figcaption")).text.strip() == "Held-out gain in reward"
+    assert next(comparison.iter("figcaption")).text.strip() == "Held-out gain in rm"
     boxes = [box for box in page.iter("div") if "collapsed" in box.get("class", "")]
     assert [Path(box.get("title")).name[:14] for box in boxes] == ["optim.lr=0.01_"] * 2
     status.main([str(sweep)])

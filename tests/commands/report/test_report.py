@@ -22,6 +22,7 @@ from rlhf_cli.commands.report.settings import differences, settings
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.distributed.process import FailureReport, write_record
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
+from rlhf_cli.reporting import conversation
 from rlhf_cli.reporting.tables import Cell
 from tests.support.report_cases import PPO, RAFT, RM, SFT, cells, make_run, parsed, texts
 from tests.support.run_files import write_choices, write_config
@@ -87,7 +88,7 @@ def test_a_wrong_request_is_one_line_and_writes_nothing(
     assert not list(tmp_path.rglob("*.html"))
 
 
-def test_the_page_needs_nothing_beside_it_and_runs_nothing(tmp_path: Path) -> None:
+def test_the_page_needs_nothing_beside_it_and_runs_only_its_own_script(tmp_path: Path) -> None:
     """Whatever a run directory holds stands there to be read."""
     bad = "</title><script>alert('x')</script>\x1b]0;x\x07\u202e\ud800 {{ 7 * 7 }} $x$ \" onload=\"x"
     lines = [{"step": s, bad: 1.0, f"reward/{bad}": 1.0, "reward/b": 1.0, f"alarm/{bad}": 1.0} for s in (0, 1)]
@@ -103,7 +104,8 @@ def test_the_page_needs_nothing_beside_it_and_runs_nothing(tmp_path: Path) -> No
     assert not re.search("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e\ud800-\udfff]", document)
     tree = parsed(document)
     elements = {element.tag.rpartition("}")[2] for element in tree.iter()}
-    assert not elements & {"script", "link", "img", "iframe", "object", "embed", "image", "b", "i"}
+    assert texts(document, "script") == [conversation.script()]
+    assert not elements & {"link", "img", "iframe", "object", "embed", "image", "b", "i"}
     attributes = [(name.rpartition("}")[2], v) for element in tree.iter() for name, v in element.attrib.items()]
     assert not [name for name, _ in attributes if name.startswith("on") or name in ("src", "srcset", "background")]
     assert all(value.startswith("#") for name, value in attributes if name == "href")
@@ -268,7 +270,7 @@ def test_the_same_prompts_side_by_side(tmp_path: Path) -> None:
     assert list(group.columns)[:2] == ["before a", "before c"]
     page = render([a, b])
     assert texts(page, "h5")[:3] == ["before score -2.500", "a, iteration 2 score 1.000", "b, iteration 10 score 1.000"]
-    assert [text for text in texts(page, "div") if text in ("old a", "a's a", "b's a")] == ["old a", "a's a", "b's a"]
+    assert [text for text in texts(page, "p") if text in ("old a", "a's a", "b's a")] == ["old a", "a's a", "b's a"]
 
 
 def test_notes_beside_the_tables(tmp_path: Path) -> None:
