@@ -25,6 +25,7 @@ FIXED_HTML = {
     "paragraph_open": '<p dir="auto">',
     "table_open": '<div class="table"><table>',
     "table_close": "</table></div>",
+    "list_item_close": "</div></li>",
     "hr": "<hr/>",
 }
 
@@ -42,7 +43,8 @@ def render_prose(text: str, search: str = "") -> Markup:
     """Render Markdown. A text of which the parser would drop something, such as a surplus cell, is not formatted."""
     source = visible(text)
     tokens = list(_flattened(_parser().parse(source), source.split("\n")))
-    if SYNTAX.sub("", "".join(token.info + token.content for token in tokens)) != SYNTAX.sub("", source):
+    kept = SYNTAX.sub("", "".join(token.info + token.content for token in tokens))
+    if tokens and (not kept or kept != SYNTAX.sub("", source)):
         return Markup('<p dir="auto">{}</p>').format(literal(text, search))
     return Markup().join(_html(token, search) for token in tokens)
 
@@ -81,7 +83,7 @@ def _without_false_emphasis(tokens: Sequence[Token]) -> Iterator[Token]:
 
 
 def _html(token: Token, search: str) -> Markup:
-    """The only attributes are our own, and the number of a list item."""
+    """No attribute comes from the text."""
     if token.hidden:  # the paragraph of a list item without blank lines
         return Markup()
     if token.type in FIXED_HTML:
@@ -95,8 +97,8 @@ def _html(token: Token, search: str) -> Markup:
         case "fence" | "code_block":
             info = Markup('<span class="label">{}</span>').format(literal(token.info, search)) if token.info else ""
             return Markup("<pre>{}<code>{}</code></pre>").format(info, content)
-        case "list_item_open" if token.info:
-            return Markup('<li value="{}">').format(int(token.info))
+        case "list_item_open":  # the browser's markers would renumber the items, and cut off a year
+            return Markup("<li><span>{}{}</span><div>").format(token.info, token.markup)
         case "th_open" | "td_open" if alignment := ALIGNMENTS.get(str(token.attrGet("style"))):
             return Markup('<{} class="{}">').format(token.tag, alignment)
     return Markup("<{}>" if token.nesting == 1 else "</{}>").format(token.tag)

@@ -47,7 +47,7 @@ def test_every_word_is_shown_and_none_becomes_markup(render):
         assert texts(markup, "div[@class='raw']") == [escaped]
         for element in parsed(markup).iter():
             assert element.tag in TAGS, text
-            assert set(element.attrib) <= {"class", "dir", "open", "value"}, text
+            assert set(element.attrib) <= {"class", "dir", "open"}, text
             assert not WORD.search(" ".join(element.attrib.values())), text
 
 
@@ -61,6 +61,8 @@ def test_every_word_is_shown_and_none_becomes_markup(render):
         "  def f():\n      return 1",
         "    if x:\n        return 1",
         "|a|\n|-|\n|1|✓|",
+        ">",
+        "```",
     ],
 )
 def test_text_that_markdown_would_change_is_shown_as_written(text):
@@ -68,10 +70,10 @@ def test_text_that_markdown_would_change_is_shown_as_written(text):
 
 
 def test_code_tables_and_numbers_keep_their_layout():
-    markup = render_response("````md\n```\n  x\n````\n\n|a|b|\n|-|-:|\n|1|**2**|\n\n3. c\n3. d")
+    markup = render_response("````md\n```\n  x\n````\n\n|a|b|\n|-|-:|\n|1|**2**|\n\n2024. c\n3) d\n+ e\n- f")
     assert texts(markup, "pre/code") == ["```\n  x\n"]
     assert texts(markup, "td[@class='right']/strong") == ["2"]
-    assert [item.get("value") for item in parsed(markup).iter("li")] == ["3", "3"]
+    assert texts(markup, "li/span") == ["2024.", "3)", "+", "-"]
 
 
 def test_a_fence_ends_with_its_turn():
