@@ -17,12 +17,12 @@ from rlhf_cli.errors import visible
 LITERAL_RULES = ("link", "image", "autolink", "reference", "entity", "escape", "newline")
 SYNTAX = re.compile(r"[\s#*_`~>|:=+.)\\-]+")
 OPERAND_END = re.compile(r"[0-9A-Za-z)\]]\Z")
+TABLE_ROWS = re.compile(r"^ *\|.*\n *\|", re.MULTILINE)
 ALIGNMENTS = {"text-align:right": "right", "text-align:center": "center"}
 # A heading of a response is not one of the page.
 FIXED_HTML = {
     "heading_open": '<p class="heading" dir="auto">',
     "heading_close": "</p>",
-    "paragraph_open": '<p dir="auto">',
     "table_open": '<div class="table"><table>',
     "table_close": "</table></div>",
     "list_item_close": "</div></li>",
@@ -45,7 +45,7 @@ def render_prose(text: str, search: str = "") -> Markup:
     tokens = list(_flattened(_parser().parse(source), source.split("\n")))
     kept = SYNTAX.sub("", "".join(token.info + token.content for token in tokens))
     if tokens and (not kept or kept != SYNTAX.sub("", source)):
-        return Markup('<p dir="auto">{}</p>').format(literal(text, search))
+        return Markup("{}{}</p>").format(_paragraph_start(source), literal(text, search))
     return Markup().join(_html(token, search) for token in tokens)
 
 
@@ -61,6 +61,8 @@ def _flattened(blocks: Sequence[Token], lines: Sequence[str]) -> Iterator[Token]
             yield from _without_false_emphasis(token.children or [])
         elif token.type == "code_block" and token.level == 0 and token.map:
             yield token.copy(content="\n".join(lines[slice(*token.map)]))
+        elif token.type == "paragraph_open" and token.map:
+            yield token.copy(meta={"source": "\n".join(lines[slice(*token.map)])})
         else:
             yield token
         if token.type == "paragraph_open" and token.level == 0 and token.map:
@@ -82,6 +84,11 @@ def _without_false_emphasis(tokens: Sequence[Token]) -> Iterator[Token]:
         text_before = token.content or text_before
 
 
+def _paragraph_start(source: str) -> Markup:
+    """A table that is not valid Markdown keeps its columns by a monospaced font."""
+    return Markup('<p class="aligned">' if TABLE_ROWS.search(source) else '<p dir="auto">')
+
+
 def _html(token: Token, search: str) -> Markup:
     """No attribute comes from the text."""
     if token.hidden:  # the paragraph of a list item without blank lines
@@ -92,6 +99,8 @@ def _html(token: Token, search: str) -> Markup:
     match token.type:
         case "text":
             return content
+        case "paragraph_open":
+            return _paragraph_start(token.meta["source"])
         case "code_inline":
             return Markup("<code>{}</code>").format(content)
         case "fence" | "code_block":

@@ -76,6 +76,11 @@ def test_code_tables_and_numbers_keep_their_layout():
     assert texts(markup, "li/span") == ["2024.", "3)", "+", "-"]
 
 
+@pytest.mark.parametrize("table", ["| a |\n|-|-|\n| 1 | 2 |", "| a |\n|-|\n| 1 | 2 |"])
+def test_a_malformed_table_keeps_its_columns(table):
+    assert texts(render_response(table), "p[@class='aligned']") == [table]
+
+
 def test_a_fence_ends_with_its_turn():
     markup = render_conversation([{"role": "user", "content": "```\ncode"}, {"role": "assistant", "content": "Yes"}])
     assert texts(markup, "span[@class='label role']") == ["user", "assistant"]
