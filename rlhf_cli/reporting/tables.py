@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -71,18 +71,26 @@ def summary_rows(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
     return [*rows, ("performance", ", ".join(parts))] if parts else rows
 
 
-def short_names(paths: Sequence[Path]) -> list[str]:
-    """The shortest ending of each path that no other path has."""
-    endings = Counter(path.parts[-n:] for path in paths for n in range(1, len(path.parts) + 1))
-    length = lambda path: next(n for n in range(1, len(path.parts) + 1) if endings[path.parts[-n:]] == 1)
-    return [str(Path(*path.parts[-length(path) :])) for path in paths]
+def short_names(paths: Collection[str | Path]) -> list[str]:
+    """The shortest ending of each path that no other path has. A path without one stays as it was given.
+
+    >>> short_names(["sft", "runs/sft", "runs/ppo"])
+    ['sft', 'runs/sft', 'ppo']
+    """
+
+    def endings(path: str | Path) -> list[Path]:
+        parts = Path(path).parts
+        return [Path(*parts[-length:]) for length in range(1, len(parts) + 1)]
+
+    counts = Counter(ending for path in paths for ending in endings(path))
+    return [str(next((ending for ending in endings(path) if counts[ending] == 1), path)) for path in paths]
 
 
 def comparison(evaluation: Mapping[str, Any], caption: str) -> Table:
     """Tabulate evaluation.json with a column for each policy, or with a row for each if they are many."""
     policies = evaluation["policies"]
     rows = [*_measure_rows(evaluation), *_judge_rows(evaluation), *_unscored_rows(evaluation, JUDGE, "the judge")]
-    names = short_names([Path(name) for name in policies])
+    names = short_names(policies)
     if len(names) <= SIDE_BY_SIDE:
         return Table(caption, ["", *names], rows)
     if origins := evaluation.get("origins"):
@@ -263,7 +271,7 @@ def _mean_cell(mean_and_std: Sequence[float] | None, count: int) -> Cell:
 def _of_policies(annotation: Mapping[str, Any]) -> Table:
     policies, rows = annotation["policies"], []
     scales = dict.fromkeys(scale for policy in policies.values() for scale in policy.get("scales", ()))  # of mode=rate
-    for name, policy in zip(short_names([Path(name) for name in policies]), policies.values(), strict=True):
+    for name, policy in zip(short_names(policies), policies.values(), strict=True):
         mean = partial(_mean_cell, count=policy["responses"])
         if scales:
             cells = [mean(policy["scales"][scale]) for scale in scales]
@@ -277,7 +285,7 @@ def _of_policies(annotation: Mapping[str, Any]) -> Table:
 
 def _of_opponents(policies: Mapping[str, Mapping[str, Any]]) -> Table:
     """Tabulate the raters' win rate of each policy against each other one. For two, `_of_policies` shows them."""
-    names = short_names([Path(name) for name in policies])
+    names = short_names(policies)
     rows = [
         [name, *(share(against.get(other, {}).get("people")) for other in policies)]
         for name, policy in zip(names, policies.values(), strict=True)
@@ -297,6 +305,10 @@ def _remarks(annotation: Mapping[str, Any]) -> list[str]:
     """How far it is, and how far the reward agrees with people."""
     raters = ", ".join(f"{name} {judged} of {total}" for name, (judged, total) in annotation["raters"].items())
     lines = [f"{annotation['judgements']} judgements ({raters}), {annotation['comparisons']} training comparisons"]
+    if num_rewrites := annotation.get("rewrites"):
+        lines.append(f"rewritten responses: {num_rewrites}, which `rlhf sft` trains on when it is given this run")
+    if awaited := [name for name, (judged, total) in annotation["raters"].items() if judged < total]:
+        lines.append(f"still to finish: {', '.join(awaited)}")
     has_win_rates = annotation["mode"] != "rate" and len(annotation["policies"]) > 1
     if has_win_rates and not annotation.get("counts_equal_responses"):
         advice = "the same `rlhf annotate` command corrects them if its data is unchanged"
