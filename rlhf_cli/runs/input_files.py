@@ -11,16 +11,17 @@ from typing import Any, NamedTuple
 from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.files import Stamps, stamp_files
 from rlhf_cli.common.user_code.imports import Imports
+from rlhf_cli.data.read.annotations import rewrites_of
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
-from rlhf_cli.data.read.sources import local_files, paths_of
+from rlhf_cli.data.read.sources import PREFERENCE_FORMATS, local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten, split_function
 from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.options.schema.options import InputKind, Names, item_class, known_keys
 from rlhf_cli.store.artifacts import find, model_differs
 from rlhf_cli.store.base_record import TOKENIZER_FILES
-from rlhf_cli.store.layout import MANIFEST, is_checkpoint, is_run, model_files
+from rlhf_cli.store.layout import MANIFEST, REWRITTEN, is_checkpoint, is_run, model_files
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import RERUN, read_manifest
 
@@ -29,6 +30,7 @@ MODEL_KINDS = ("model", "base", "checkpoints", "tokenizer")
 ORDER = ("model", "checkpoints", "tokenizer", "data", "reward", "template", "code", "file")
 TOKENIZER_PATTERNS = (*TOKENIZER_FILES, "merges.txt", "*.jinja")
 IMPORTED = " (imports "  # follows the option of a Python file in that of a module which it imports
+STORED_FIELDS = ("option", "kind", "path", "split")  # of an Input
 
 
 class Input(NamedTuple):
@@ -38,12 +40,14 @@ class Input(NamedTuple):
         option: The option that names it, with the index if it is in a list. Unique within a run.
         kind: `base` is the base model of the adapter that the option names, and `checkpoints` those of its run.
         split: The split that is read, if it is data.
+        takes_rewrites: Of an annotation run, the raters' own responses are read. A manifest tells it by the files.
     """
 
     option: str
     kind: InputKind
     path: str
     split: str = ""
+    takes_rewrites: bool = False
 
     @property
     def place(self) -> Path:
@@ -139,7 +143,8 @@ def _inputs_of(option: str, names: Names, settings: Mapping[str, Any]) -> Iterat
             yield from _code(option, function.file)
     elif kind != "template" or str(value).endswith(TEMPLATE_EXTENSIONS):
         split = next(filter(None, map(section.get, names.splits)), "train") if kind == "data" else ""
-        yield from (Input(key, kind, path, split) for key, path in _paths(settings, option))
+        is_sft_data = kind == "data" and "loss_on" in section and section["format"] not in PREFERENCE_FORMATS
+        yield from (Input(key, kind, path, split, is_sft_data) for key, path in _paths(settings, option))
 
 
 def _paths(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, str]]:
@@ -185,7 +190,9 @@ def files_of(named: Input) -> dict[str, Path]:
             paths = list(local_files(str(place), named.split))
         except RlhfError:  # it is gone, or it is a training run, whose samples come from its model
             return model_files(model_folder(named)) if named.run_dir else {}
-        if is_run(place):  # SFT may read another of its files
+        if named.takes_rewrites and (rewrites := rewrites_of(place)):
+            paths = [rewrites]
+        elif is_run(place):  # SFT may read another of its files
             paths = list(dict.fromkeys([*paths, *map(rows_to_imitate, paths)]))
     return {f"{number}/{path.name}": path for number, path in enumerate(paths)}
 
@@ -240,7 +247,10 @@ def record_inputs(config: Mapping[str, Any], earlier: Mapping[str, RecordedInput
 
 def as_entry(run_dir: Path, records: Mapping[str, RecordedInput], names: Mapping[str, str]) -> dict[str, Any]:
     """The manifest's `made_from`. Its run_dir makes the paths relative (`find_input`). names: `variable_digests`."""
-    inputs = [record.input._asdict() | {"files": record.files} for record in records.values()]
+    inputs = [
+        {field: getattr(named, field) for field in STORED_FIELDS} | {"files": files}
+        for named, files in records.values()
+    ]
     return {"run_dir": str(run_dir.resolve()), "inputs": inputs, "names": dict(names)}
 
 
@@ -249,8 +259,8 @@ def recorded_inputs(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Rec
     records = {}
     try:
         for entry in (manifest.get("made_from") or {}).get("inputs", []):
-            named = Input(*(entry[field] for field in Input._fields))
             files = {name: {**stamp, "digest": stamp["digest"]} for name, stamp in entry["files"].items()}
+            named = Input(*(entry[field] for field in STORED_FIELDS))._replace(takes_rewrites=f"0/{REWRITTEN}" in files)
             records[named.option] = RecordedInput(named, files)
     except (LookupError, TypeError, AttributeError) as error:
         raise ModelError(f"{run_dir / MANIFEST} is corrupt (its made_from: {error!r}){RERUN}") from None

@@ -1,4 +1,4 @@
-"""Check the rows of an annotation run before another stage reads them."""
+"""Choose and check the rows of an annotation run before another stage reads them."""
 
 from __future__ import annotations
 
@@ -10,6 +10,12 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.store.judgements import has_judgements, have_judgements_changed
 from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, JUDGEMENTS, REWRITTEN
 from rlhf_cli.store.manifest import read_manifest
+
+
+def rewrites_of(run_dir: Path) -> Path | None:
+    """Return the file of the responses that raters wrote, which SFT reads in place of a run's comparisons."""
+    file = run_dir / REWRITTEN
+    return file if has_judgements(run_dir) and file.is_file() else None
 
 
 def annotation_notes(file: Path) -> Iterator[str]:

@@ -21,7 +21,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
-from rlhf_cli.data.read.annotations import annotation_notes
+from rlhf_cli.data.read.annotations import annotation_notes, rewrites_of
 from rlhf_cli.data.read.json_files import JsonLine, LazyRow, read_json
 from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
@@ -56,6 +56,8 @@ READERS: dict[str, Callable[[Path, ReadOptions], Iterator[LazyRow]]] = {
 ROW_COUNTERS = {".jsonl": count_lines, ".ndjson": count_lines, ".parquet": count_parquet_rows}
 MAX_WARNINGS = 10  # about the content of one source
 LFS_POINTER = b"version https://git-lfs"
+
+PREFERENCE_FORMATS = ("paired", "ranked")
 
 Position = tuple[int, int]  # the number of a source, and of a row in it
 
@@ -386,9 +388,7 @@ def _locate_path(source: Source) -> None:
     if local.is_file():
         source.files = (local,)
     elif is_run(local):
-        output = _rows_of_run(local)
-        takes_responses = isinstance(source.data, TextDataConfig) and source.data.format not in ("paired", "ranked")
-        source.files = (rows_to_imitate(output) if takes_responses else output,)
+        source.files = (_file_of_run(source, local),)
     elif hub.is_saved_dataset(local):
         source.has_splits = (local / hub.SAVED_SPLITS).is_file() or "[" in source.split
     elif local.is_dir():
@@ -465,6 +465,17 @@ def _check_file(file: Path) -> None:
         raise DataError(f"{file} is empty")
     if start == LFS_POINTER:
         raise DataError(f"{file} is a Git LFS pointer, not the data; fetch it with `git lfs pull`")
+
+
+def _file_of_run(source: Source, run_dir: Path) -> Path:
+    """Return the run's output, or the file that SFT reads in its place."""
+    output = _rows_of_run(run_dir)
+    if not isinstance(source.data, TextDataConfig) or source.data.format in PREFERENCE_FORMATS:
+        return output
+    rewrites = rewrites_of(run_dir)
+    if rewrites and output.stat().st_size:
+        source.notes.append(f"{source.path}: reading only its rewrites; add {output} for the preferred responses")
+    return rewrites or rows_to_imitate(output)
 
 
 def _rows_of_run(run_dir: Path) -> Path:
