@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import combinations, pairwise, product, zip_longest
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.data.images import ImageRef
@@ -113,7 +112,7 @@ def _read_responses(
     Returns:
         The groups, whose prompts have digests in place of the paths of images, and those images by digest.
     """
-    names = short_names([Path(path) for path in paths])
+    names = short_names(paths)
     by_prompt: defaultdict[str, list[ShownResponse]] = defaultdict(list)
     images: dict[str, ImageRef] = {}
     keys: dict[str, str] = {}  # only some of the files may have a prompt as a transcript
@@ -123,7 +122,8 @@ def _read_responses(
             prompt = None if messages is None else prompt_by_digest(messages, images)
             if any(images_in(response) for response in responses if not isinstance(response, str)):
                 raise DataError(f"{row.source}: a tool result has images, but the page shows only those of a prompt")
-            policy = str(row.columns.get("policy") or names[source.number])
+            raw_policy = row.columns.get("policy")
+            policy = names[source.number] if raw_policy in (None, "") else str(raw_policy)
             raw_score = row.columns.get("score")
             score = float(raw_score) if isinstance(raw_score, int | float) else None
             columns = template_columns(row.columns)
@@ -196,14 +196,14 @@ def judged_together(responses: list[ShownResponse], settings: AnnotationConfig) 
     """Divide the responses to one prompt into items, so that no text or pair of texts is judged twice.
 
     compare: the `policy_pairs`, or the responses of a single policy two by two. rank: at most `settings.num_ranked`, in
-    parts of about the same size with all policies in them.
+    parts of about the same size with all policies in them. A response that would be left alone gets a neighbor.
     """
     different = without_repeats(responses)
     if settings.mode == "rate":
         return [[response] for response in different]
     by_policy = _by_policy(responses)
     if settings.mode == "compare":
-        of_one_policy = zip(different[0::2], different[1::2], strict=False)
+        of_one_policy = zip(different[0::2], [*different[1::2], different[0]], strict=False)
         pairs: dict[frozenset[str], list[ShownResponse]] = {}
         for first, second in policy_pairs(responses, settings.mode) if len(by_policy) > 1 else of_one_policy:
             if first.text != second.text:
@@ -213,7 +213,7 @@ def judged_together(responses: list[ShownResponse], settings: AnnotationConfig) 
     mixed = without_repeats(response for turn in turns for response in turn if response)
     num_parts = -(-len(mixed) // settings.num_ranked)
     bounds = [part * len(mixed) // num_parts for part in range(num_parts + 1)]
-    return [mixed[start:end] for start, end in pairwise(bounds) if end - start > 1]
+    return [mixed[start : max(end, start + 2)] for start, end in pairwise(bounds) if len(mixed) > 1]
 
 
 def _by_policy(responses: Iterable[ShownResponse]) -> dict[str, list[ShownResponse]]:

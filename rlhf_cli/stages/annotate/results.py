@@ -39,16 +39,13 @@ def write_results(study: Study, run_dir: Path) -> dict[str, Any]:
     ]
     first = [entry for entry in judged if not entry.showing.again]
     comparisons = list((ranked_by_ratings if study.settings.mode == "rate" else preferred)(study, first))
-    rewritten = [
-        with_prompt(entry.item, {"response": entry.answer["rewritten"], "rater": entry.rater})
-        for entry in judged
-        if "rewritten" in entry.answer
-    ]
+    rewritten = [rewrite_row(entry) for entry in judged if "rewritten" in entry.answer]
     annotation = {
         "version": VERSION,
         "mode": study.settings.mode,
         "judgements": len(judged),
         "comparisons": len(comparisons),
+        "rewrites": len(rewritten),
         "raters": {rater: study.progress(rater) for rater in study.settings.raters},
         "policies": (rated_policies if study.settings.mode == "rate" else preferred_policies)(study, first),
         "counts_equal_responses": study.has_all_responses,
@@ -97,6 +94,12 @@ def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
             texts = [entry.item.responses[0].value for entry in group]
             endings = endings_column([entry.item.responses[0].ending for entry in group])
             yield with_prompt(group[0].item, {"responses": texts, "scores": worths, **endings, "rater": rater})
+
+
+def rewrite_row(entry: Judged) -> Line:
+    """The response that a rater wrote, as a row for SFT. Without a prompt it is plain text."""
+    column = "text" if entry.item.prompt is None else "response"
+    return with_prompt(entry.item, {column: entry.answer["rewritten"], "rater": entry.rater})
 
 
 def with_prompt(item: Item, row: Line) -> Line:

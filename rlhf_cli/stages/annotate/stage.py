@@ -19,14 +19,14 @@ from rlhf_cli.data.kept_images import keep_image
 from rlhf_cli.distributed.process import RankProcess, rank_log
 from rlhf_cli.options.schema import AnnotateConfig, to_dict
 from rlhf_cli.reporting.display import Display
-from rlhf_cli.reporting.tables import opinion
+from rlhf_cli.reporting.tables import in_parts, opinion
 from rlhf_cli.runs import manifest
 from rlhf_cli.stages.annotate.items import read_items, recover_groups
 from rlhf_cli.stages.annotate.results import write_results
 from rlhf_cli.stages.annotate.server import serve
 from rlhf_cli.stages.annotate.study import ITEMS, Study
 from rlhf_cli.store.judgements import has_judgements
-from rlhf_cli.store.layout import ALL_RESPONSES, ANNOTATION, COMPARISONS, JUDGEMENTS
+from rlhf_cli.store.layout import ALL_RESPONSES, ANNOTATION, COMPARISONS, JUDGEMENTS, REWRITTEN
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.store.status import Status
 
@@ -45,10 +45,12 @@ def run(config: AnnotateConfig, run_dir: Path, process: RankProcess) -> None:
     annotation = write_results(study, run_dir)
     found = opinion(annotation)
     for table in found.figures:
-        display.grid(table)
+        for part in in_parts(table, display.console.width):
+            display.grid(part)
     for line in found.remarks:
         display.say(line)
-    display.say(f"{run_dir / COMPARISONS}, {run_dir / ANNOTATION}")
+    files = [run_dir / name for name in (COMPARISONS, REWRITTEN, ANNOTATION)]
+    display.say(", ".join(str(file) for file in files if file.is_file()))
     status: Status = "complete" if study.is_complete else "interrupted"
     metrics: dict[str, Any] = {name: annotation[name] for name in ("judgements", "comparisons")}
     output = {"kind": "comparisons", "task": None, "path": COMPARISONS, "format": "jsonl"}

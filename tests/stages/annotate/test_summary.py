@@ -1,0 +1,115 @@
+"""The end of an annotation run: the names in its tables, and its rewrites as data for SFT."""
+
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
+
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.data.prepare.examples import parsed_rows
+from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.data.rows import TextRow
+from rlhf_cli.reporting.tables import short_names
+from rlhf_cli.runs.input_files import as_entry, current_stamps, differs, record_inputs, recorded_inputs
+from rlhf_cli.store.manifest import read_manifest, update_manifest
+from tests.support.rl_cases import rows
+from tests.support.stage_cases import write_rows
+from tests.support.studies import Raters
+
+COMMAND = ("data.path=responses.jsonl", "run_dir=labels", "annotate.repeats=0")
+JUDGEMENTS = Path("labels/judgements.jsonl")
+LONG = "Qwen2.5-7B-Instruct-checkpoint-"
+
+
+@pytest.fixture
+def raters(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "80")
+    return Raters()
+
+
+def write_responses(*policies):
+    given = [(f"q{i}", "x" * length, policy) for i in range(2) for length, policy in enumerate(policies, start=1)]
+    write_rows(Path("responses.jsonl"), [{"prompt": q, "response": text, "policy": name} for q, text, name in given])
+
+
+def rewrite(raters, text, *words):
+    first, *others = rows(JUDGEMENTS)
+    first["answer"]["rewritten"] = text
+    write_rows(JUDGEMENTS, [first, *others])
+    raters.annotate(*COMMAND, *words)
+
+
+def reader(stage, *words):
+    return compose_stage(stage, ["model.path=model", "data.path=labels", *words])
+
+
+def read(stage, *words):
+    data = reader(stage, *words).config.data
+    return [row for _, row in parsed_rows(data, open_sources(data, data.path))]
+
+
+def test_short_names_stay_distinct():
+    names = ["a/b", "a//b", "a/b/", "b", "/b", ".", "./", "x/a/b"]
+    assert len(set(short_names(names))) == len(names)
+
+
+@pytest.mark.parametrize(
+    "policies", [("sft", "runs/sft"), (0, 1), (f"{LONG}500", f"{LONG}1000"), (f"{LONG}1", f"{LONG}2", f"{LONG}3")]
+)
+def test_each_policy_has_its_whole_name(raters, policies):
+    write_responses(*policies)
+    assert raters.annotate(*COMMAND).exit_code == 0
+    assert all(f"│ {policy} " in raters.printed for policy in policies)
+    assert "…" not in raters.printed
+
+
+def test_a_name_wider_than_the_terminal_keeps_its_end(raters):
+    write_responses(*(f"{LONG * 3}{letter}" for letter in "YZ"))
+    raters.annotate(*COMMAND)
+    assert all(letter in raters.printed for letter in "YZ")
+
+
+def test_a_run_that_failed_after_its_last_judgement_finishes(raters):
+    write_responses("sft", "runs/sft")
+    with mock.patch("rlhf_cli.stages.annotate.stage.opinion", side_effect=StopIteration), pytest.raises(StopIteration):
+        raters.annotate(*COMMAND)
+    update_manifest(Path("labels"), status="failed")
+    assert raters.annotate(*COMMAND).exit_code == 0
+    assert (read_manifest(Path("labels"))["status"], len(raters.saved), len(read("rm"))) == ("complete", 2, 2)
+
+
+def test_sft_reads_the_rewrites_and_the_summary_counts_them(raters):
+    write_responses("a", "b")
+    raters.annotate(*COMMAND)
+    assert len(read("sft")) == 2
+    assert "rewritten" not in raters.printed
+    rewrite(raters, "Mine.")
+    assert "rewritten responses: 1" in raters.printed
+    assert "labels/rewritten.jsonl" in raters.printed
+    assert [row.messages[-1].content for row in read("sft")] == ["Mine."]
+    assert len(read("sft", "data.path=[labels,labels/comparisons.jsonl]")) == 3
+    assert len(read("sft", "data.format=paired")) == len(read("rm")) == 2
+
+
+def test_a_rewrite_without_a_prompt_is_plain_text(raters):
+    write_rows(Path("responses.jsonl"), [{"text": "x"}])
+    raters.annotate(*COMMAND, "annotate.mode=rate")
+    rewrite(raters, "Mine.", "annotate.mode=rate")
+    (row,) = read("sft")
+    assert isinstance(row, TextRow)
+    assert row.text == "Mine."
+
+
+@pytest.mark.parametrize("stage", ["sft", "rm"])
+def test_another_rewrite_outdates_only_the_stages_that_read_it(raters, stage):
+    write_responses("a", "b")
+    raters.annotate(*COMMAND)
+    rewrite(raters, "Mine.")
+    manifest = {"made_from": as_entry(Path("later"), record_inputs(reader(stage).values, {}), {})}
+    named, files = recorded_inputs(Path("later"), manifest)["data.path"]
+    assert not differs("data", files, current_stamps(named, {}))
+    rewrite(raters, "Corrected.")
+    assert differs("data", files, current_stamps(named, {})) == (stage == "sft")
