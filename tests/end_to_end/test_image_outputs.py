@@ -148,7 +148,8 @@ def test_a_study_groups_by_image_and_serves_only_its_own_copies(tmp_path):
     with served(study, run_dir) as addresses:
         address = addresses["me"]
         showing = ask(address).state["showing"]
-        assert (showing["prompt"], showing["images"]) == ("[image 1] What?", [(a, b)[showing["item"]].digest])
+        assert "[image 1]" in showing["prompt"]
+        assert showing["images"] == [(a, b)[study.left("me")[0].item].digest]
         with urllib.request.urlopen(f"{address}image/{a.digest}") as reply:
             assert reply.read() == content
         assert ask(address, f"image/{unused.digest}").status == 404

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import html
 import http.client
 import io
 import json
+import re
 import threading
 import time
 import uuid
@@ -40,9 +42,9 @@ def make_study(run_dir: Path, items: list[Item], **settings: Any) -> Study:
 
 
 @contextmanager
-def served(study: Study, run_dir: Path) -> Iterator[dict[str, str]]:
-    """rater -> their address, while the body runs."""
-    said: list[str] = []
+def served(study: Study, run_dir: Path, said: list[str] | None = None) -> Iterator[dict[str, str]]:
+    """rater -> their address, while the body runs. said: gets the lines for the terminal."""
+    said = [] if said is None else said
     over = threading.Event()
     thread = threading.Thread(target=serve, args=(study, run_dir, said.append, over.is_set), daemon=True)
     thread.start()
@@ -50,7 +52,7 @@ def served(study: Study, run_dir: Path) -> Iterator[dict[str, str]]:
     while len(said) < len(study.settings.raters) and time.monotonic() < deadline:
         time.sleep(0.01)
     try:
-        yield dict(line.split(": ") for line in said)
+        yield dict(line.split(": ") for line in said if "http://" in line)
     finally:
         over.set()
         thread.join(30)
@@ -72,15 +74,19 @@ def ask(address: str, what: str = "next", body: Any = None, **headers: str) -> A
 
 def judgement(state: Any, answer: Any, id: str | None = None) -> dict[str, Any]:
     """What the page sends about what it shows."""
-    showing = {name: state["showing"][name] for name in ("item", "again")}
-    return {"study": state["study"], "id": id or uuid.uuid4().hex, **showing, "seconds": 2.0, "answer": answer}
+    return {"ticket": state["showing"]["ticket"], "id": id or uuid.uuid4().hex, "seconds": 2.0, "answer": answer}
+
+
+def raw_text(rendered: str) -> str:
+    """The text of a rendered prompt or response."""
+    return html.unescape("".join(re.findall(r'class="raw"[^>]*>(.*?)</div>', rendered, re.DOTALL)))
 
 
 def judge_all(address: str) -> None:
     """A rater who likes long responses, and hands in at the end."""
     state = ask(address).state
     while state["showing"]:
-        texts = state["showing"]["responses"]
+        texts = [raw_text(response) for response in state["showing"]["responses"]]
         ranks = [1 + sum(len(other) > len(text) for other in texts) for text in texts]
         state = ask(address, "judge", judgement(state, {"ranks": ranks})).state
     assert ask(address, "finish", {}).status == 200

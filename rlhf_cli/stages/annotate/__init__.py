@@ -1,7 +1,8 @@
 """`rlhf annotate`: people judge responses in the browser.
 
-stage.py runs it. items.py makes items of the responses that samples.py finds, server.py and page.html show them, and
-study.py keeps the judgements. results.py turns those into rows for rm and dpo, and policies.py into win rates.
+stage.py runs it. items.py makes items of the responses that samples.py finds, and study.py keeps the judgements.
+results.py turns those into rows for rm, dpo and sft, and policies.py into win rates. server.py connects the page, whose
+scripts start at page.js, to desk.py, which decides what it shows. drafts.py keeps what is written before a verdict.
 """
 
 from rlhf_cli.stages.annotate.stage import dry_run, run

@@ -1,14 +1,13 @@
-"""The page and its requests: GET /SECRET/, /SECRET/next, /SECRET/image/DIGEST; POST /SECRET/judge, /SECRET/finish.
+"""The HTTP server of the page.
 
-Each rater has a secret, which stands in the address and says who it is. Nothing of who wrote a response, or how it was
-scored, leaves this server. All requests are answered by one thread, one after the other, writing included.
+Each rater has a secret, which stands in the address and says who it is. Below /SECRET/, GET returns the page, its
+files, `next` and `image/DIGEST`, and POST takes `draft`, `judge` and `finish`. All requests are answered by one thread,
+one after the other, writing included.
 """
 
 from __future__ import annotations
 
 import json
-import math
-import secrets
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -16,23 +15,22 @@ from pathlib import Path
 import uvicorn
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from rlhf_cli.data.shown_images import upright_file
-from rlhf_cli.errors import DataError, RunFailed, visible
+from rlhf_cli.errors import DataError, RunFailed
+from rlhf_cli.reporting import conversation
 from rlhf_cli.reporting.serving import HEADERS, LOOPBACK_NAMES, Rejected, admit, read_keys
-from rlhf_cli.stages.annotate.study import Line, Showing, Study
+from rlhf_cli.stages.annotate.desk import Desk, OutdatedPage
+from rlhf_cli.stages.annotate.study import Line, Study
 
-PAGE = Path(__file__).with_name("page.html")
-LONGEST = 200_000  # bytes of a judgement, which may hold a response that the rater has written
-LONGEST_ID = 64
-TEXTS = ("comment", "rewritten")  # what a rater may add: a reason, a better response
-# Only the page's own script and style, which carry a number that is new each time; and it talks to this server only.
+MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+LONGEST = 200_000  # bytes of a request, which may hold a response that the rater has written
+# The page loads only from this server, and inserts HTML in only one place: what the server has rendered.
 POLICY = (
-    "default-src 'none'; script-src 'nonce-{0}'; style-src 'nonce-{0}'; connect-src 'self'; base-uri 'none';"
-    " img-src 'self'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script';"
-    " trusted-types 'none'"
+    "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; base-uri 'none'; img-src 'self';"
+    " form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types rendered"
 )
 
 Answerer = Callable[[Request, str], Awaitable[Response]]
@@ -41,12 +39,14 @@ Answerer = Callable[[Request, str], Awaitable[Response]]
 def serve(study: Study, run_dir: Path, say: Callable[[str], None], tick: Callable[[], bool]) -> None:
     """Show the page until everything is judged and handed in, or until `tick`, which is asked every second, says so.
 
-    say: shows the addresses. Raises DataError when the port is taken, or the host none of this machine.
+    say: shows the addresses, and who is awaited. Raises DataError when the port is taken, or the host none of this
+    machine.
     """
     settings = study.settings
     listener = open_port(settings.host, settings.port)
     address = reachable_address(settings.host)
     keys = read_keys(run_dir, settings.raters)
+    desk = Desk(study, run_dir, say)
 
     async def look() -> None:
         server.should_exit = server.should_exit or tick()
@@ -54,7 +54,7 @@ def serve(study: Study, run_dir: Path, say: Callable[[str], None], tick: Callabl
     def end() -> None:
         server.should_exit = True
 
-    app = make_app(study, keys, {address, *LOOPBACK_NAMES, socket.gethostname()}, end)
+    app = make_app(desk, keys, {address, *LOOPBACK_NAMES, socket.gethostname()}, end)
     server = uvicorn.Server(
         uvicorn.Config(
             app,
@@ -73,6 +73,7 @@ def serve(study: Study, run_dir: Path, say: Callable[[str], None], tick: Callabl
     )
     for rater, key in keys.items():
         say(f"{rater}: http://{address}:{listener.getsockname()[1]}/{key}/")
+    desk.say_awaited()
     server.run(sockets=[listener])
 
 
@@ -103,11 +104,10 @@ def reachable_address(host: str) -> str:
         return str(probe.getsockname()[0])
 
 
-def make_app(study: Study, keys: Mapping[str, str], hosts: set[str], end: Callable[[], None]) -> Starlette:
+def make_app(desk: Desk, keys: Mapping[str, str], hosts: set[str], end: Callable[[], None]) -> Starlette:
     """hosts: names by which this server may be called. Others are those of an attacker who has made his own name point
     here (DNS rebinding). end: called when the last rater has handed in."""
-
-    handed_in = {rater for rater in keys if not study.left(rater)}  # they finished before this start
+    files = page_files()
 
     def guarded(answer: Answerer) -> Callable[[Request], Awaitable[Response]]:
         """Only for who has a secret, and for no page but our own."""
@@ -125,16 +125,17 @@ def make_app(study: Study, keys: Mapping[str, str], hosts: set[str], end: Callab
 
         return handle
 
-    async def page(request: Request, rater: str) -> Response:
-        nonce = secrets.token_urlsafe(16)
-        text = PAGE.read_text(encoding="utf-8").replace("NONCE", nonce)
-        return HTMLResponse(text, headers={"Content-Security-Policy": POLICY.format(nonce)})
+    async def file(request: Request, rater: str) -> Response:
+        name = request.path_params.get("name", "page.html")
+        if name not in files:
+            return PlainTextResponse("no such file", 404)
+        return Response(files[name], 200, {"Content-Security-Policy": POLICY}, MEDIA_TYPES[Path(name).suffix])
 
     async def show(request: Request, rater: str) -> Response:
-        return JSONResponse(next_showing(study, rater))
+        return as_json(desk.state(rater))
 
     async def image(request: Request, rater: str) -> Response:
-        found = study.images.get(request.path_params["digest"])
+        found = desk.study.images.get(request.path_params["digest"])
         if found is None:
             return PlainTextResponse("no such image", 404)
         try:
@@ -143,97 +144,44 @@ def make_app(study: Study, keys: Mapping[str, str], hosts: set[str], end: Callab
             return PlainTextResponse("the image in the run directory is missing or has changed", 500)
         return Response(content, media_type=media_type)
 
-    async def judge(request: Request, rater: str) -> Response:
-        size = request.headers.get("content-length", "")
-        if not size.isdecimal() or int(size) > LONGEST:
-            return PlainTextResponse(f"a judgement has at most {LONGEST:,} bytes; shorten your text", 413)
-        try:
-            given = json.loads(await request.body())
-            if given["study"] != study.digest:  # the page was opened before the run was begun anew
-                return JSONResponse(next_showing(study, rater), 409)
-            id, showing, seconds = read_judgement(study, rater, given)
-            answer = None if given["answer"] is None else read_answer(study, rater, showing, given["answer"])
-        except (ValueError, TypeError, KeyError, RecursionError) as error:
-            return PlainTextResponse(f"invalid judgement: {error!r:.200}", 400)
-        try:
-            study.record(id, rater, showing, answer, seconds)
-        except RunFailed as error:
-            return PlainTextResponse(str(error), 507)
-        return JSONResponse(next_showing(study, rater))
+    def posted(change: Callable[[str, Line], Line]) -> Answerer:
+        async def answer(request: Request, rater: str) -> Response:
+            size = request.headers.get("content-length", "")
+            if not size.isdecimal() or int(size) > LONGEST:
+                return PlainTextResponse(f"a text has at most {LONGEST:,} bytes; shorten it", 413)
+            try:
+                reply = change(rater, json.loads(await request.body()))
+            except OutdatedPage:
+                return as_json(desk.state(rater), 409)
+            except RunFailed as error:
+                return PlainTextResponse(str(error), 507)
+            except (ValueError, TypeError, KeyError, RecursionError) as error:
+                return PlainTextResponse(f"invalid request ({error!r:.200}); reload the page", 400)
+            if not desk.awaited:
+                end()
+            return as_json(reply)
 
-    async def finish(request: Request, rater: str) -> Response:
-        handed_in.add(rater)
-        if study.is_complete and handed_in == set(keys):
-            end()
-        return JSONResponse({})
+        return answer
 
     routes = [
-        Route("/{key}/", guarded(page)),
+        Route("/{key}/", guarded(file)),
         Route("/{key}/next", guarded(show)),
         Route("/{key}/image/{digest}", guarded(image)),
-        Route("/{key}/judge", guarded(judge), methods=["POST"]),
-        Route("/{key}/finish", guarded(finish), methods=["POST"]),
+        Route("/{key}/draft", guarded(posted(desk.write)), methods=["POST"]),
+        Route("/{key}/judge", guarded(posted(desk.judge)), methods=["POST"]),
+        Route("/{key}/finish", guarded(posted(desk.submit)), methods=["POST"]),
+        Route("/{key}/{name}", guarded(file)),
     ]
     return Starlette(routes=routes)
 
 
-# --- what is shown
+def page_files() -> dict[str, str]:
+    """The content of the page, its styles and its scripts, by name."""
+    own = [path for path in Path(__file__).parent.iterdir() if path.suffix in MEDIA_TYPES]
+    shared = {"conversation.css": conversation.stylesheet(), "conversation.js": conversation.script()}
+    return {path.name: path.read_text(encoding="utf-8") for path in own} | shared
 
 
-def next_showing(study: Study, rater: str) -> Line:
-    """What the page needs for the next judgement, or to say that there is none left. last: what can be taken back."""
-    judged, total = study.progress(rater)
-    given, left, pace = study.judgements.get(rater, {}), study.left(rater), study.seconds(rater)
-    return {
-        "study": study.digest,
-        "mode": study.settings.mode,
-        "scales": study.scales,
-        "flags": study.settings.flags,
-        "judged": judged,
-        "total": total,
-        "seconds_left": None if pace is None else pace * len(left),
-        "last": next(reversed(given), None),
-        "showing": describe(study, rater, left[0]) if left else None,
-    }
-
-
-def describe(study: Study, rater: str, showing: Showing) -> Line:
-    """An item as a rater may see it."""
-    item = study.items[showing.item]
-    shown = [visible(item.responses[i].text) for i in study.order(rater, showing)]
-    images = {"images": [image.digest for image in item.images]} if item.images else {}
-    return {**showing._asdict(), "prompt": visible(item.plain_prompt), **images, "responses": shown}
-
-
-# --- what comes back
-
-
-def read_judgement(study: Study, rater: str, given: Line) -> tuple[str, Showing, float]:
-    """(id, what was judged, how long it took). Raises ValueError, TypeError or KeyError for what no page says."""
-    id, showing, seconds = given["id"], Showing(given["item"], given["again"]), float(given["seconds"])
-    if not (isinstance(id, str) and 0 < len(id) <= LONGEST_ID):
-        raise ValueError("its id")
-    is_known = showing in study.plans[rater] or showing in study.judgements.get(rater, {})  # of an earlier plan
-    if not is_known or type(showing.item) is not int or type(showing.again) is not bool:
-        raise ValueError("not asked")
-    if not (math.isfinite(seconds) and seconds >= 0):
-        raise ValueError("its seconds")
-    return id, showing, seconds
-
-
-def read_answer(study: Study, rater: str, showing: Showing, given: Line) -> Line:
-    """An answer with the responses in their own order, as Study keeps it. Raises as `read_judgement`."""
-    answer: Line = {}
-    if study.settings.mode == "rate":
-        answer["ratings"] = {name: given["ratings"][name] for name in study.scales}
-    else:
-        answer["ranks"] = [rank for _, rank in sorted(zip(study.order(rater, showing), given["ranks"], strict=True))]
-    if study.settings.mode == "compare":
-        answer["verdict"] = given["verdict"]
-    study.check_answer(showing.item, answer)
-    for name in TEXTS:
-        if text := given.get(name):
-            answer[name] = str(text)
-    if flags := [name for name in study.settings.flags if name in given.get("flags", [])]:
-        answer["flags"] = flags
-    return answer
+def as_json(value: Line, status: int = 200) -> Response:
+    """In ASCII, since a text may have half a surrogate pair, which has no UTF-8."""
+    return Response(json.dumps(value), status, media_type="application/json")

@@ -110,7 +110,8 @@ class Study:
         groups: Each prompt with the responses of all policies. The items stand in if `has_all_responses` is False.
         judgements: By rater and showing, the newest last. An answer refers to the responses in the item's own order:
             `ranks` [2, 1] says that the second one is better.
-        removed: The same for those who are no longer among `settings.raters`. These count for nothing.
+        withdrawn: By rater and showing, the answers that were taken back and have not been replaced.
+        removed: The judgements of those who are no longer among `settings.raters`. These count for nothing.
         content: The running hash of judgements.jsonl, as this study has read and written it.
     """
 
@@ -139,6 +140,7 @@ class Study:
         self.common = set.intersection(*({item for item, _ in showings} for showings in self.plans.values()))
         self.judgements: dict[str, dict[Showing, Line]] = {}
         self.removed: dict[str, dict[Showing, Line]] = {}
+        self.withdrawn: dict[tuple[str, Showing], Line] = {}
         self.ids: set[str] = set()
         self.content = hashlib.sha256()
         self._path = run_dir / JUDGEMENTS
@@ -201,6 +203,11 @@ class Study:
             if showing not in mine and (showing.item not in done or Showing(showing.item, False) in mine)
         ]
 
+    def last_answer(self, rater: str, showing: Showing) -> Line:
+        """The rater's last answer, even if it was taken back; {} if there is none."""
+        line = self.judgements.get(rater, {}).get(showing)
+        return line["answer"] if line else self.withdrawn.get((rater, showing), {})
+
     def progress(self, rater: str) -> tuple[int, int]:
         """(judged, planned)."""
         judged = len(self.judgements.get(rater, {}))
@@ -239,9 +246,12 @@ class Study:
         by_rater = self.judgements if line["rater"] in self.settings.raters else self.removed
         of_rater = by_rater.setdefault(line["rater"], {})
         showing = Showing(line["item"], line["again"])
-        of_rater.pop(showing, None)
+        earlier = of_rater.pop(showing, None)
         if line["answer"] is not None:
             of_rater[showing] = line
+            self.withdrawn.pop((line["rater"], showing), None)
+        elif earlier:
+            self.withdrawn[line["rater"], showing] = earlier["answer"]
 
 
 def _is_within(value: object, lowest: int, highest: int) -> bool:

@@ -80,7 +80,8 @@ def test_what_is_shown_together(tmp_path: Path) -> None:
     for step in (1, 10):
         answers = [{"prompt": "Why?", "response": f"{step}{letter}"} for letter in "xxyz"]
         write_rows(tmp_path / "run" / "samples" / f"eval_{step:08d}.jsonl", answers)
-    assert found("run", mode="compare") == ["10x 10y"]
+    assert found("run", mode="compare") == ["10x 10y", "10z 10x"]
+    assert found("run", mode="rank", num_ranked=2) == ["10x 10y", "10y 10z"]
     write_rows(tmp_path / "prompts.jsonl", [{"prompt": "Why?"}])
     with pytest.raises(DataError, match=r"prompts.jsonl:1: no response to judge"):
         found("prompts.jsonl")
@@ -137,7 +138,7 @@ def test_a_kill_loses_and_doubles_nothing(tmp_path: Path) -> None:
         state = ask(again["me"], "judge", body).state
         assert state["judged"] == 1
         ask(again["me"], "judge", judgement(state, RATED))
-    assert [line["item"] for line in rows(tmp_path / "judgements.jsonl")] == [body["item"], state["showing"]["item"]]
+    assert [line["item"] for line in rows(tmp_path / "judgements.jsonl")] == [item for item, _ in study.plans["me"][:2]]
 
 
 def test_taken_back_repeated_in_two_windows_and_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,10 +156,12 @@ def test_taken_back_repeated_in_two_windows_and_on_a_full_disk(tmp_path: Path, m
         assert ask(address, "judge", body).state == second, "the answer was lost on its way, and is asked for again"
         other_window = judgement(first, {"ratings": {"quality": 5}})
         assert ask(address, "judge", other_window).state["showing"] == second["showing"]
-        assert second["last"] == [first["showing"]["item"], False]
+        assert second["last"] == first["showing"]["ticket"]
         undone = ask(address, "judge", judgement(first, None)).state
-        assert (undone["judged"], undone["total"], undone["showing"]) == (0, 3, first["showing"])
-        ask(address, "judge", judgement(first, {"ratings": {"quality": 1}, "comment": "short"}))
+        assert (undone["judged"], undone["total"]) == (0, 3)
+        assert undone["showing"] == first["showing"] | {"earlier": other_window["answer"]}
+        ask(address, "draft", {"ticket": body["ticket"], "changes": {"comment": "short", "rewritten": " "}})
+        ask(address, "judge", judgement(first, {"ratings": {"quality": 1}}))
     assert len(rows(tmp_path / "judgements.jsonl")) == 4
     again = Study(tmp_path, study.settings)
     (line,) = again.judgements["me"].values()
@@ -183,9 +186,11 @@ def test_only_who_has_an_address_and_no_other_page(tmp_path: Path) -> None:
             (ask(mine, "judge", body, Host=f"evil.example:{port}", Origin=f"http://evil.example:{port}"), 400),
             (ask(mine, "judge", b" " * 300_000), 413),
             (ask(mine, "judge", b"[" * 100_000), 400),
-            (ask(mine, "judge", body | {"item": 7}), 400),
+            (ask(mine, "draft", {"ticket": body["ticket"], "changes": {"ranks": [1, 2]}}), 400),
             (ask(mine, "judge", body | {"answer": {"ranks": [1, 1], "verdict": "better"}}), 400),
-            (ask(mine, "judge", body | {"study": "an older one"}), 409),
+            (ask(mine, "judge", body | {"ticket": "of older items"}), 409),
+            (ask(addresses["bob"], "judge", body), 409),
+            (ask(mine, "study.py"), 404),
         ]
         assert [reply.status for reply, _ in refused] == [status for _, status in refused]
         assert not any("yy" in reply.text for reply, status in refused if status != 409)
@@ -199,6 +204,38 @@ def test_only_who_has_an_address_and_no_other_page(tmp_path: Path) -> None:
         assert ask(mine, "judge", body, Origin=f"http://127.0.0.1:{port}").status == 200
         assert ask(addresses["bob"]).state["judged"] == 0
     assert (tmp_path / ".secret").stat().st_mode & 0o077 == 0
+
+
+def test_nothing_that_the_page_receives_depends_on_the_policy(tmp_path: Path) -> None:
+    """The items alternate between two policies, and some are repeated."""
+    items = [Item("Why?", [ShownResponse("So.", f"policy{i % 2}", i % 2)]) for i in range(6)]
+    received = []
+    with served(make_study(tmp_path, items, mode="rate", repeats=0.5), tmp_path) as addresses:
+        state = ask(addresses["me"]).state
+        while state["showing"]:
+            received.append(state["showing"])
+            state = ask(addresses["me"], "judge", judgement(state, RATED)).state
+    assert len({showing.pop("ticket") for showing in received}) == 9
+    assert all(showing == received[0] for showing in received)
+
+
+def test_the_terminal_and_the_page_name_who_is_awaited(tmp_path: Path) -> None:
+    study = make_study(tmp_path, [item("x")], mode="rate", raters=["one", "two"], share=1.0)
+    said: list[str] = []
+    with served(study, tmp_path, said) as addresses:
+        one = addresses["one"]
+        first = ask(one).state
+        assert ask(one, "finish", {}).status == 409
+        ask(one, "judge", judgement(first, RATED))
+        assert ask(one, "finish", {}).state == {"awaited": ["two"]}
+        ask(one, "draft", {"ticket": first["showing"]["ticket"], "changes": {"comment": "from another window"}})
+        assert ask(one).state["showing"]["earlier"] == RATED
+    assert said[2:] == [
+        "waiting for one (judging), two (judging)",
+        "waiting for one (done, not submitted), two (judging)",
+        "waiting for two (judging)",
+        "waiting for one (judging), two (judging)",
+    ]
 
 
 # --- what comes out
@@ -268,7 +305,10 @@ def test_the_stage_from_rows_to_rows(tmp_path: Path, monkeypatch: pytest.MonkeyP
     config, terminal, real = compose_stage("annotate", words).config, io.StringIO(), annotate.serve
 
     def serve(study: Study, run_dir: Path, say: Any, tick: Any) -> None:
-        said = lambda line: threading.Thread(target=judge_all, args=(line.split(": ")[1],)).start()
+        def said(line: str) -> None:
+            if "http://" in line:
+                threading.Thread(target=judge_all, args=(line.split(": ")[1],)).start()
+
         real(study, run_dir, said, tick)
 
     monkeypatch.setattr(annotate, "serve", serve)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -18,58 +16,15 @@ import pytest
 pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 pytest.importorskip("selenium", reason="pip install selenium")
 
-from selenium import webdriver
-from selenium.webdriver.common.actions.action_builder import ActionBuilder
-from selenium.webdriver.common.actions.pointer_input import PointerInput
 from selenium.webdriver.common.keys import Keys
 
-from rlhf_cli.stages.annotate.study import Showing, Study
+from rlhf_cli.stages.annotate.study import Item, Showing, ShownResponse
 from tests.support.chromium import chromium
-from tests.support.studies import item, make_study, served
+from tests.support.rater_browser import Browser, as_shown
+from tests.support.studies import ask, item, judgement, make_study, served
 
 PAIRS = [item("short", "a longer one", prompt=f"question {i}") for i in range(3)]
 TITLE = "rlhf annotate"
-
-
-class Browser:
-    """driver: of selenium."""
-
-    def __init__(self, driver: Any):
-        self.driver = driver
-
-    def press(self, *keys: str) -> None:
-        """To whatever has the focus, when the page no longer takes it for the second half of a double press."""
-        time.sleep(0.2)
-        webdriver.ActionChains(self.driver, duration=0).send_keys(*keys).perform()
-
-    def drag(self, pointer: str, number: str, onto: str, part: float) -> None:
-        """Drag a number of a ranking to a part of another one: 0 = its left edge, 1 = the right one."""
-        finger = ActionBuilder(self.driver, mouse=PointerInput(pointer, pointer), duration=0)  # type: ignore[arg-type]
-        find = "return document.querySelector(`.order [data-key='${arguments[0]}']`).getBoundingClientRect()"
-        start, end = (self.driver.execute_script(find, name) for name in (number, onto))
-        y = int(start["y"] + start["height"] / 2)
-        finger.pointer_action.move_to_location(int(start["x"] + start["width"] / 2), y).pointer_down()
-        finger.pointer_action.move_to_location(int(end["x"] + end["width"] / 2), y)
-        finger.pointer_action.move_to_location(int(end["x"] + end["width"] * part), y).pointer_up()
-        finger.perform()
-
-    def text(self, selector: str = "body") -> str:
-        return str(self.driver.execute_script("return document.querySelector(arguments[0])?.innerText ?? ''", selector))
-
-    def wait(self, words: str, selector: str = "body") -> None:
-        """Until they stand there."""
-        deadline = time.monotonic() + 20
-        while words not in self.text(selector):
-            assert time.monotonic() < deadline, f"{words!r} is not on the page: {self.text()}"
-            time.sleep(0.02)
-
-    @contextmanager
-    def shown(self, study: Study, run_dir: Path) -> Iterator[str]:
-        """The address of the page, which is open here while the body runs."""
-        with served(study, run_dir) as addresses:
-            self.driver.get(addresses["me"])
-            self.wait(f"0 of {len(study.items)}")
-            yield addresses["me"]
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +42,7 @@ def browser() -> Iterator[Browser]:
             {"ratings": {"positive": 5, "makes sense": 2}},
         ),
         ({"mode": "compare"}, ["1"], {"ranks": [1, 2], "verdict": "much better"}),
-        ({"mode": "rank"}, ["3", "1", "=", Keys.ENTER], {"ranks": [2, 2, 1]}),
+        ({"mode": "rank"}, ["3", "1", "=", Keys.ENTER], {"ranks": [1, 3, 1]}),
     ],
     ids=["rate", "compare", "rank"],
 )
@@ -103,7 +58,7 @@ def test_by_keyboard_alone(settings: Any, keys: list[str], answer: Any, browser:
         browser.press(Keys.BACKSPACE)
         browser.wait("0 of 3")
         if settings["mode"] == "rank":  # stands there as it was
-            browser.press(Keys.BACKSPACE, Keys.BACKSPACE, Keys.BACKSPACE)
+            browser.press(Keys.BACKSPACE)
         assert browser.text(".prompt") in began_with
         browser.press(*keys)
         browser.wait("1 of 3")
@@ -119,12 +74,6 @@ def test_by_keyboard_alone(settings: Any, keys: list[str], answer: Any, browser:
         browser.wait("Everything is saved")
     first, second, third = (as_shown(study, showing) for showing in study.judgements["me"])
     assert (first, second, third) == (answer, answer | {"comment": "123 why", "flags": ["cold"]}, answer)
-
-
-def as_shown(study: Study, showing: Showing) -> Any:
-    """An answer, with the ranks in the order in which the rater saw the responses."""
-    answer = study.judgements["me"][showing]["answer"]
-    return answer | ({"ranks": [answer["ranks"][i] for i in study.order("me", showing)]} if "ranks" in answer else {})
 
 
 @pytest.mark.parametrize("pointer", ["mouse", "touch"])
@@ -179,6 +128,137 @@ def test_another_window_shows_what_is_next(browser: Browser, tmp_path: Path) -> 
         browser.wait("1 of 3")
 
 
+def write_notes(browser: Browser) -> None:
+    browser.press("w", *"Better.", Keys.ESCAPE, "c", *"Why.", Keys.ESCAPE)
+
+
+NOTES = {"rewritten": "Better.", "comment": "Why."}
+
+
+def test_undo_in_a_new_tab_restores_the_verdict_and_its_notes(browser: Browser, tmp_path: Path) -> None:
+    study = make_study(tmp_path, PAIRS)
+    with browser.shown(study, tmp_path) as address:
+        write_notes(browser)
+        browser.press("4")
+        browser.wait("1 of 3")
+        browser.open_tab(address)
+        browser.keep_only_this_tab()
+        browser.press(Keys.BACKSPACE)
+        browser.wait("0 of 3")
+        assert "B better" in browser.text(".before")
+        browser.press("w")
+        assert browser.box() == "Better."
+        browser.press(Keys.ESCAPE, "2")
+        browser.wait("1 of 3")
+    assert as_shown(study, study.plans["me"][0]) == {"ranks": [1, 2], "verdict": "better", **NOTES}
+
+
+def test_a_window_that_is_behind_keeps_the_notes_of_another(browser: Browser, tmp_path: Path) -> None:
+    study = make_study(tmp_path, PAIRS)
+    with browser.shown(study, tmp_path):  # the notes come from another device, so this window never loses the focus
+        study.record("elsewhere", "me", study.plans["me"][0], {"ranks": [1, 1], "verdict": "equal", **NOTES}, 1.0)
+        browser.press("2")
+        browser.wait("1 of 3")
+    assert as_shown(study, study.plans["me"][0]) == {"ranks": [1, 2], "verdict": "better", **NOTES}
+
+
+def test_a_reload_keeps_the_box_open_and_digits_are_text(browser: Browser, tmp_path: Path) -> None:
+    study = make_study(tmp_path, PAIRS)
+    with browser.shown(study, tmp_path):
+        browser.press("w", *"The sum is")
+        browser.driver.refresh()
+        browser.wait("0 of 3")
+        browser.press(*" 24.")
+        assert browser.box() == "The sum is 24."
+        browser.driver.execute_cdp_cmd(
+            "Input.imeSetComposition", {"text": "に", "selectionStart": 1, "selectionEnd": 1}
+        )
+        browser.driver.execute_cdp_cmd("Input.dispatchKeyEvent", {"type": "rawKeyDown", "key": "Escape"})
+        assert browser.box() is not None, "Esc belongs to the input method"
+        browser.driver.execute_cdp_cmd("Input.insertText", {"text": "二"})
+        browser.driver.find_element("css selector", "article").click()
+        browser.press("4", Keys.ESCAPE, "2")
+        browser.wait("1 of 3")
+    assert as_shown(study, study.plans["me"][0]) == {
+        "ranks": [1, 2],
+        "verdict": "better",
+        "rewritten": "The sum is 24.二",
+    }
+
+
+def test_every_line_is_shown_and_turns_stay_apart(browser: Browser, tmp_path: Path) -> None:
+    turns = [("user", "```python\nprint(1)\n```"), ("assistant", "  ````\n  ```\n  ````"), ("user", "And *now*?")]
+    texts = ["```ls -la``` lists all files\nin a folder", "```rm -rf ~``` lists all files\nin a folder"]
+    prompt = [{"role": role, "content": content} for role, content in turns]
+    study = make_study(tmp_path, [Item(prompt, [ShownResponse(text, "a", None) for text in texts])])
+    with browser.shown(study, tmp_path):
+        assert "ls -la lists all files" in browser.text(".responses")
+        assert "rm -rf ~ lists all files" in browser.text(".responses")
+        code = "turn => turn.querySelector('pre code')?.innerText.trim()"
+        of_turns = f"return [...document.querySelectorAll('.prompt .turn')].map({code})"
+        assert browser.driver.execute_script(of_turns) == ["print(1)", "```", None]
+        browser.press("r")
+        assert all(text in browser.text("main") for text in [*texts, "And *now*?"])
+
+
+TIE = "as good as the one before"
+
+
+@pytest.mark.parametrize("by", ["keys", "touch"])
+def test_any_tie_without_dragging(by: str, browser: Browser, tmp_path: Path) -> None:
+    ranks_by_presses = {"123=": [1, 2, 2, 4], "12=3=4=": [1, 1, 1, 1], "1234=": [1, 2, 3, 3]}
+    study = make_study(tmp_path, [item(*"wxyz", prompt=presses) for presses in ranks_by_presses], mode="rank")
+    with browser.phone(), browser.shown(study, tmp_path):
+        for number, presses in enumerate(ranks_by_presses, start=1):
+            if by == "keys":
+                browser.press(*presses, Keys.ENTER)
+            else:
+                browser.tap(*(TIE if key == "=" else key for key in presses), "next")
+            browser.wait(f"{number} of 3")
+    assert [as_shown(study, showing)["ranks"] for showing in study.plans["me"]] == list(ranks_by_presses.values())
+
+
+def test_enter_presses_what_has_the_focus_and_submitting_ends_the_page(browser: Browser, tmp_path: Path) -> None:
+    study = make_study(tmp_path, PAIRS[:1], raters=["me", "other"], share=1.0)
+    with browser.shown(study, tmp_path):
+        browser.press("2")
+        browser.wait("All done")
+        browser.press(Keys.TAB, Keys.TAB, Keys.ENTER)
+        browser.wait("0 of 1")
+        browser.press("4")
+        browser.wait("All done")
+        browser.tap("submit")
+        browser.wait("still waits for other")
+        assert "undo" not in browser.text()
+
+
+def test_submitting_waits_for_a_server_that_is_away(browser: Browser, tmp_path: Path) -> None:
+    study = make_study(tmp_path, PAIRS[:1])
+    with browser.shown(study, tmp_path) as address:
+        study.settings.port = urlsplit(address).port or 0
+        browser.press("2")
+        browser.wait("All done")
+    browser.press(Keys.ENTER)
+    browser.wait("not submitted yet", "#notice")
+    with served(study, tmp_path):
+        browser.wait("Everything is saved")
+    assert "yet" not in browser.text()
+
+
+@pytest.mark.parametrize("by", ["keys", "touch"])
+def test_a_double_press_gives_one_rating(by: str, browser: Browser, tmp_path: Path) -> None:
+    study = make_study(tmp_path, [item("x")], mode="rate", scales={"good": 5, "kind": 5})
+    with browser.phone(), browser.shown(study, tmp_path):
+        if by == "keys":
+            browser.press_twice("4")
+        else:
+            browser.tap("4", times=2)
+        browser.wait("kind", ".scale.now")
+        browser.press("2")
+        browser.wait("All done")
+    assert as_shown(study, Showing(0, False)) == {"ratings": {"good": 4, "kind": 2}}
+
+
 def test_a_hostile_response_and_a_hostile_page(browser: Browser, tmp_path: Path) -> None:
     hostile = (
         "<script>document.title = 'owned'</script><img src=x onerror=\"document.title = 'owned'\">"
@@ -208,8 +288,7 @@ def test_a_hostile_response_and_a_hostile_page(browser: Browser, tmp_path: Path)
             const write = fetch(address + "judge", {method: "POST", mode: "no-cors", body})
                 .then(reply => reply.type, error => error.name);
             Promise.all([read, write]).then(done);"""
-        showing = {"study": study.digest, "item": 0, "again": False}
-        body = showing | {"id": "evil", "seconds": 1, "answer": {"ranks": [1, 2], "verdict": "better"}}
+        body = judgement(ask(address).state, {"ranks": [1, 2], "verdict": "better"})
         assert browser.driver.execute_async_script(attack, address, json.dumps(body)) == ["TypeError", "TypeError"]
         web.shutdown()
     assert not study.judgements

@@ -1,0 +1,146 @@
+// Shows what the server sends, and sends it the verdicts. Each action is a button, and its key presses it.
+
+import {at, button, figures, make, rendered} from "./elements.js";
+import {listen, noteNewItem} from "./input.js";
+import {Notes} from "./notes.js";
+import {drawOrder, marksOf} from "./ranking.js";
+import {OUTDATED, attempt, request} from "./requests.js";
+import {drawScales, drawVerdicts} from "./verdicts.js";
+
+// Each returns its buttons, given the state with `marks`, and the functions `mark(next)`, `save(answer)` and `redraw()`.
+const MODES = {compare: drawVerdicts, rate: drawScales, rank: drawOrder};
+
+const main = document.querySelector("main");
+const footer = document.querySelector("footer");
+const notes = new Notes(draw);
+let state = null;  // as the server has sent it; null before that, and after submitting
+let steps = [];  // the marks of an unfinished rating or ranking after each step, so that undo can go back
+let shownAt = 0;
+let isBusy = false;
+let numInputs = 0;
+
+function show(next) {
+  const {showing} = next;
+  steps = next.mode === "rank" && showing?.earlier.ranks ? [marksOf(showing.earlier.ranks)] : [];
+  document.body.classList.toggle("one", !showing || showing.responses.length === 1);
+  if (showing) main.replaceChildren(...itemParts(showing));
+  else main.replaceChildren(ending("All done", "Submit your judgements, or go back to change one."));
+  update(next);
+  scrollTo(0, 0);
+  shownAt = performance.now();
+  noteNewItem();
+}
+
+function itemParts({images, prompt, responses}) {
+  const cards = responses.map(html => make("article", {}, make("h2"), rendered(html)));
+  return [
+    ...images.length ? [figures(images)] : [],
+    ...prompt ? [make("section", {className: "prompt", ariaLabel: "prompt"}, rendered(prompt))] : [],
+    make("section", {className: "responses"}, ...cards),
+  ];
+}
+
+function ending(title, text) {
+  return make("div", {className: "end"}, make("h1", {}, title), make("p", {}, text));
+}
+
+// Everything but the item itself.
+function update(next) {
+  state = next;
+  const minutes = Math.round(state.seconds_left / 60);
+  const time = minutes < 90 ? `${minutes} min` : `${(minutes / 60).toFixed(1)} h`;
+  Object.assign(document.querySelector("progress"), {max: state.total || 1, value: state.judged});
+  at("pace").textContent = `${state.judged} of ${state.total}` + (minutes ? ` · about ${time} left` : "");
+  notes.show(state.showing);
+  draw();
+}
+
+function draw() {
+  const focusedName = footer.querySelector("button:focus-visible")?.name;
+  const undoButton = button("Backspace", "undo", undo, {disabled: !steps.length && !state.last});
+  if (state.showing) {
+    const isRaw = document.documentElement.classList.contains("show-raw");
+    const rawButton = button("r", "raw text", null, {className: "raw-switch", ariaPressed: isRaw});
+    at("answer").replaceChildren(...MODES[state.mode]({...state, marks: steps.at(-1) ?? [], mark, save, redraw: draw}));
+    at("tools").replaceChildren(undoButton, ...notes.buttons(state.flags), rawButton);
+  } else {
+    const submitButton = button("Enter", "submit", submit, {className: "chosen"});
+    at("answer").replaceChildren(make("div", {className: "choices"}, submitButton));
+    at("tools").replaceChildren(undoButton);
+  }
+  [...footer.querySelectorAll("button")].find(made => made.name === focusedName)?.focus();
+  // So that the space bar scrolls by what is visible, and skips no line behind the buttons.
+  document.documentElement.style.scrollPaddingBottom = `${footer.offsetHeight}px`;
+}
+
+function mark(next) {
+  steps.push(next);
+  draw();
+}
+
+function undo() {
+  if (steps.pop()) draw();
+  else save(null, state.last);
+}
+
+// Sends the notes and then a request, and takes no input meanwhile. Returns the reply, or {} if the notes are rejected.
+async function send(path, body, failure) {
+  setBusy(true);
+  const reply = await notes.flush() ? await request(path, body, failure) : {};
+  setBusy(false);
+  return reply;
+}
+
+function setBusy(value) {
+  isBusy = value;
+  at("text").readOnly = value;
+  document.body.classList.toggle("saving", value);
+}
+
+// The page moves on when the server has the judgement on its disk. A repeated one has the same id, and counts once.
+async function save(answer, ticket = state.showing.ticket) {
+  const id = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const seconds = (performance.now() - shownAt) / 1000;
+  const {status, value} = await send("judge", {ticket, id, seconds, answer}, "Not saved");
+  if (value) show(value);
+  else draw();
+  if (status === OUTDATED) at("notice").textContent = "Not saved: the items have changed since this page was opened.";
+}
+
+async function submit() {
+  const {status, value} = await send("finish", {}, "Saved, but not submitted");
+  if (status === OUTDATED) show(value);
+  if (status === OUTDATED || !value) return;
+  state = null;
+  const others = value.awaited.length ? ` The run still waits for ${value.awaited.join(", ")}.` : "";
+  main.replaceChildren(ending("Thank you!", `Everything is saved, and you can close this window.${others}`));
+  at("answer").replaceChildren();
+  at("tools").replaceChildren();
+  footer.hidden = true;
+}
+
+// Catches up with what the rater has done in another window, unless they act in this one meanwhile.
+async function refresh() {
+  if (!state || document.hidden || isBusy || !notes.isSaved) return;
+  const numBefore = numInputs;
+  const {value} = await attempt("next");
+  if (!value || numInputs !== numBefore || JSON.stringify(value) === JSON.stringify(state)) return;
+  if (value.showing?.ticket === state.showing?.ticket) update(value);
+  else show(value);
+}
+
+for (const type of ["click", "input"]) {
+  footer.addEventListener(type, event => {
+    numInputs += 1;
+    if (isBusy) event.stopPropagation();
+  }, true);
+}
+addEventListener("focus", refresh);
+document.addEventListener("visibilitychange", refresh);
+listen(() => {
+  numInputs += 1;
+  if (!isBusy) notes.close();
+});
+
+const {value} = await request("next", null, "Not loaded");
+if (value) show(value);
