@@ -14,7 +14,7 @@ from rlhf_cli.reporting.plots import make_charts
 from rlhf_cli.runs import manifest
 from rlhf_cli.training.plan.rl.sources import reference_placement
 from rlhf_cli.training.run.commands import command_name
-from tests.support.report_cases import make_run
+from tests.support.report_cases import make_run, texts
 from tests.support.run_files import write_config
 from tests.support.stored_runs import accepted_plan
 
@@ -82,7 +82,7 @@ def test_a_run_is_not_shown_as_the_plain_method(tmp_path, stage, key, name, meth
     section = composed.config.stage
     run_dir = make_run(tmp_path / "run", section, [{"step": 1, metric: 0.5}], **{section: composed.values[section]})
     (run,) = read_runs([run_dir])
-    assert f"<td>{name}</td>" in render([run])
+    assert name in texts(render([run]), "td")
     assert [chart.title for chart in make_charts([run])] == [metric]
 
     (run_dir / "model").mkdir()

@@ -97,7 +97,7 @@ def test_ranks_agree_and_a_killed_run_resumes_bitwise(method, ppo, root, tmp_pat
     ppo.run(tmp_path / "cut", *options)
     assert_same_run(tmp_path / "one", tmp_path / "cut", "model")
     write_report([tmp_path / "one"], tmp_path / "report.html")
-    assert "&lt;tool_response&gt;" in (tmp_path / "report.html").read_text()
+    assert '<div class="result">' in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import ast
 import re
 import subprocess
 import sys
+import tomllib
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -111,10 +112,12 @@ def test_no_modules_import_each_other_in_a_cycle():
 
 
 def test_the_installed_package_has_everything() -> None:
-    project = (PACKAGE.parent / "pyproject.toml").read_text(encoding="utf-8")
-    packages = {".".join(path.parent.relative_to(PACKAGE.parent).parts) for path in PACKAGE.rglob("__init__.py")}
-    others = {p.name for p in PACKAGE.rglob("*") if p.is_file() and p.suffix not in (".py", ".pyc")}
-    assert packages | others < set(re.findall(r'"([\w.]+)"', project)), "see [tool.setuptools]"
+    settings = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]
+    for path in (path for path in PACKAGE.rglob("*") if path.is_file() and path.suffix != ".pyc"):
+        package = ".".join(path.parent.relative_to(PACKAGE.parent).parts)
+        patterns = ["*.py", *settings["package-data"].get(package, [])]
+        assert package in settings["packages"], "see [tool.setuptools]"
+        assert any(map(path.match, patterns)), f"{path}: see [tool.setuptools.package-data]"
 
 
 def test_the_front_loads_no_torch() -> None:

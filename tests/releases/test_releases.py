@@ -188,6 +188,15 @@ def test_browse_shows_the_responses_of_all_rl_runs(release, stored):
         pages.index.close()
 
 
+@pytest.mark.parametrize(("release", "name"), runs("generate", "evaluate"))
+def test_browse_shows_generated_responses(stored, name):
+    run_dir = Path("runs", name)
+    pages = Pages(Index(run_dir))
+    status, document = pages.render("")
+    pages.index.close()
+    assert (status, document.count("<article")) == (200, len(rows_of(run_dir / "responses.jsonl")))
+
+
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.exhaustive_cases("0.2.0", "0.4.0")
 def test_the_report_reads_all_runs(release, stored, capsys):

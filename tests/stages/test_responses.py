@@ -439,7 +439,7 @@ def test_the_table_in_the_terminal_and_on_the_page(
     page = (tmp_path / "page.html").read_text()
     assert ["", "a", "b", "c"] in cells(page)
     assert any(caption.startswith("run: policies compared") for caption in texts(page, "caption"))
-    assert {"the <b>floor</b>", "<script>"} <= {text.strip() for text in texts(page, "div")}
+    assert {"the <b>floor</b>", "<script>"} <= {text.strip() for text in texts(page, "p")}
     (run_dir / "evaluation.json").write_text('{"policies": 3}')
     write_report([run_dir], tmp_path / "page.html")
     assert "evaluation.json cannot be read" in (tmp_path / "page.html").read_text()

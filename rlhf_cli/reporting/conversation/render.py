@@ -59,7 +59,7 @@ def _part(part: Part, role: str, search: str, show_image: ShowImage) -> Markup:
         case _:
             found = stretches(part.text) if role == "assistant" else [Stretch(part.text)]
             formatted = Markup().join(_stretch(stretch, search) for stretch in found)
-    return Markup('<div class="formatted">{}</div><div class="raw" dir="auto">{}</div>').format(
+    return Markup('<div class="formatted">{}</div><div dir="auto" class="raw">{}</div>').format(
         formatted or EMPTY, text
     )
 
