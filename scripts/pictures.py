@@ -35,13 +35,15 @@ def train(project: Path) -> None:
     if not (project / "run.sh").exists():
         subprocess.run(["rlhf", "init", project], check=True)
     subprocess.run(["./run.sh"], cwd=project, check=True)
-    for command in (SWEEP, f"report {CHAIN} out=chain.html", "report runs/lr out=sweep.html"):
+    subprocess.run(["rlhf", *SWEEP.split()], cwd=project, check=False)  # its highest rate is meant to fail
+    for command in (f"report {CHAIN} out=chain.html", "report runs/lr out=sweep.html"):
         subprocess.run(["rlhf", *command.split()], cwd=project, check=True)
 
 
 def save(png: bytes, name: str, height: int | None = None) -> None:
     image = Image.open(io.BytesIO(png)).convert("RGB")
-    image.crop((0, 0, image.width, height or image.height)).quantize(COLORS).save(IMAGES / name, optimize=True)
+    image = image.crop((0, 0, image.width, height or image.height))
+    image.quantize(COLORS, Image.Quantize.MAXCOVERAGE, kmeans=1).save(IMAGES / name, optimize=True)
 
 
 def main() -> None:
@@ -50,7 +52,8 @@ def main() -> None:
     project = parser.parse_args().project.resolve()
     train(project)
     with chromium() as browser:
-        browser.set_window_size(WIDTH, 1600)
+        browser.set_window_size(WIDTH, 2000)
+        browser.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
         browser.get((project / "chain.html").as_uri())
         save(browser.find_element(By.CLASS_NAME, "chain").screenshot_as_png, "chain.png")
         browser.get((project / "sweep.html").as_uri())
