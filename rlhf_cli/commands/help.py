@@ -29,7 +29,7 @@ COMMANDS = {
     "chain": "check several stages of one config, and then run them in order",
     "chat": "chat with one or more policies in the terminal",
     "report": "write an HTML report of runs: ranking, curves, samples, lineage, settings",
-    "browse": "read the responses of an RL run in a web browser, with their scores",
+    "browse": "read the responses of a run in a web browser, with their scores",
     "status": "list runs with their state, result, parents and size, and whether they are outdated",
     "clean": "list the checkpoints and replaced weights that can be deleted; --delete deletes them",
     "quickstart": "run the whole pipeline on a tiny model and bundled data",
