@@ -131,7 +131,7 @@ class Desk:
         item = self.study.items[showing.item]
         order = self.study.order(rater, showing)
         answer = self.study.last_answer(rater, showing)
-        earlier = {name: answer[name] for name in ("ratings", "verdict") if name in answer}
+        earlier: Line = {name: answer[name] for name in ("ratings", "verdict") if name in answer}
         if "ranks" in answer:
             earlier["ranks"] = [answer["ranks"][index] for index in order]
         marks = {image.path: f"[image {number}]" for number, image in enumerate(item.images, start=1)}
@@ -147,7 +147,7 @@ class Desk:
 
     def _notes(self, rater: str, showing: Showing) -> Line:
         """The notes of the last answer, with the changes of the draft."""
-        blank = dict.fromkeys(TEXTS, "") | {"flags": [], OPEN: None}
+        blank: Line = dict.fromkeys(TEXTS, "") | {"flags": [], OPEN: None}
         answered = notes_in(self.study.last_answer(rater, showing), self.study.settings.flags)
         return blank | answered | self._drafts.get(self._ticket(rater, showing))
 

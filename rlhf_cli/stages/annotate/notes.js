@@ -97,13 +97,13 @@ export class Notes {
     const {open} = this.#fields;
     const area = at("text");
     const isNew = at("writing").hidden || area.name !== open;
-    at("draft").textContent = this.isSaved ? "Draft saved; it counts with your verdict" : "Draft not saved yet";
+    at("draft").textContent = this.isSaved ? "Draft saved" : "Saving…";
     if (!open) area.blur();  // a hidden one would still take the next key
     at("writing").hidden = !open;
     if (!open) return;
     area.name = open;
-    document.querySelector("label").textContent = `${TEXTS[open].title} (Esc: done)`;
+    at("title").textContent = TEXTS[open].title;
     if (area.value !== this.#fields[open]) area.value = this.#fields[open];  // this moves the cursor to the end
-    if (isNew) area.focus();
+    if (isNew) area.focus({preventScroll: true});
   }
 }

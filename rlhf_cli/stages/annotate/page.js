@@ -68,9 +68,10 @@ function draw() {
     at("answer").replaceChildren(make("div", {className: "choices"}, submitButton));
     at("tools").replaceChildren(undoButton);
   }
-  [...footer.querySelectorAll("button")].find(made => made.name === focusedName)?.focus();
-  // So that the space bar scrolls by what is visible, and skips no line behind the buttons.
-  document.documentElement.style.scrollPaddingBottom = `${footer.offsetHeight}px`;
+  [...footer.querySelectorAll("button")].find(made => made.name === focusedName)?.focus({preventScroll: true});
+  // So that the space bar scrolls by what is visible, and skips no line behind the buttons. With an open box, the
+  // padding would make each letter scroll the page.
+  document.documentElement.style.scrollPaddingBottom = at("writing").hidden ? `${footer.offsetHeight}px` : "";
 }
 
 function mark(next) {

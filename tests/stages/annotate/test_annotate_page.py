@@ -18,10 +18,14 @@ pytest.importorskip("selenium", reason="pip install selenium")
 
 from selenium.webdriver.common.keys import Keys
 
+from rlhf_cli.data.read.sources import open_source
+from rlhf_cli.options.schema import DataConfig
 from rlhf_cli.stages.annotate.study import Item, Showing, ShownResponse
 from tests.support.chromium import chromium
 from tests.support.rater_browser import Browser, as_shown
-from tests.support.studies import ask, item, judgement, make_study, served
+from tests.support.rl_cases import rows
+from tests.support.stage_cases import write_rows
+from tests.support.studies import Raters, ask, item, judgement, make_study, served
 
 PAIRS = [item("short", "a longer one", prompt=f"question {i}") for i in range(3)]
 TITLE = "rlhf annotate"
@@ -187,7 +191,7 @@ def test_a_reload_keeps_the_box_open_and_digits_are_text(browser: Browser, tmp_p
 
 
 def test_every_line_is_shown_and_turns_stay_apart(browser: Browser, tmp_path: Path) -> None:
-    turns = [("user", "```python\nprint(1)\n```"), ("assistant", "  ````\n  ```\n  ````"), ("user", "And *now*?")]
+    turns = [("user", "```python\nprint(1)\n```"), ("assistant", "  ````\n  ```sh\n  ````"), ("user", "And *now*?")]
     texts = ["```ls -la``` lists all files\nin a folder", "```rm -rf ~``` lists all files\nin a folder"]
     prompt = [{"role": role, "content": content} for role, content in turns]
     study = make_study(tmp_path, [Item(prompt, [ShownResponse(text, "a", None) for text in texts])])
@@ -196,7 +200,7 @@ def test_every_line_is_shown_and_turns_stay_apart(browser: Browser, tmp_path: Pa
         assert "rm -rf ~ lists all files" in browser.text(".responses")
         code = "turn => turn.querySelector('pre code')?.innerText.trim()"
         of_turns = f"return [...document.querySelectorAll('.prompt .turn')].map({code})"
-        assert browser.driver.execute_script(of_turns) == ["print(1)", "```", None]
+        assert browser.driver.execute_script(of_turns) == ["print(1)", "```sh", None]
         browser.press("r")
         assert all(text in browser.text("main") for text in [*texts, "And *now*?"])
 
@@ -257,6 +261,33 @@ def test_a_double_press_gives_one_rating(by: str, browser: Browser, tmp_path: Pa
         browser.press("2")
         browser.wait("All done")
     assert as_shown(study, Showing(0, False)) == {"ratings": {"good": 4, "kind": 2}}
+
+
+def test_writing_does_not_scroll_the_responses_away(browser: Browser, tmp_path: Path) -> None:
+    with browser.shown(make_study(tmp_path, [item("x\n\n" * 60, "y")]), tmp_path):
+        browser.press("w", *"Better.")
+        browser.wait("Draft saved")
+        assert browser.driver.execute_script("return scrollY") == 0
+
+
+def test_from_the_page_to_the_summary_and_sft(browser: Browser, tmp_path: Path, monkeypatch: Any) -> None:
+    class AtThePage(Raters):
+        def _judge(self, study: Any, rater: str, showing: Showing) -> None:
+            with browser.shown(study, Path("labels")):
+                write_notes(browser)
+                browser.press("2")
+                browser.wait("All done")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "80")
+    policies = ["Qwen2.5-7B-Instruct-checkpoint-500", "runs/Qwen2.5-7B-Instruct-checkpoint-500"]
+    write_rows(Path("a.jsonl"), [{"prompt": "Why?", "response": name[0], "policy": name} for name in policies])
+    raters = AtThePage()
+    raters.annotate("data.path=a.jsonl", "run_dir=labels", "annotate.port=0")
+    assert all(f"│ {name} " in raters.printed for name in policies)
+    assert "rewritten responses: 1" in raters.printed
+    (file,) = open_source(DataConfig(), "labels").files
+    assert [row["response"] for row in rows(file)] == ["Better."]
 
 
 def test_a_hostile_response_and_a_hostile_page(browser: Browser, tmp_path: Path) -> None:
