@@ -473,7 +473,7 @@ def _file_of_run(source: Source, run_dir: Path) -> Path:
     if not isinstance(source.data, TextDataConfig) or source.data.format in PREFERENCE_FORMATS:
         return output
     rewrites = rewrites_of(run_dir)
-    if rewrites and output.stat().st_size:
+    if rewrites and output.stat().st_size and str(output) not in paths_of(source.data.path):
         source.notes.append(f"{source.path}: reading only its rewrites; add {output} for the preferred responses")
     return rewrites or rows_to_imitate(output)
 

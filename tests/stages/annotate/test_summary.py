@@ -9,7 +9,7 @@ pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.examples import parsed_rows
-from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.data.read.sources import open_source, open_sources
 from rlhf_cli.data.rows import TextRow
 from rlhf_cli.reporting.tables import short_names
 from rlhf_cli.runs.input_files import as_entry, current_stamps, differs, record_inputs, recorded_inputs
@@ -90,6 +90,8 @@ def test_sft_reads_the_rewrites_and_the_summary_counts_them(raters):
     assert "rewritten responses: 1" in raters.printed
     assert "labels/rewritten.jsonl" in raters.printed
     assert [row.messages[-1].content for row in read("sft")] == ["Mine."]
+    assert "labels/comparisons.jsonl" in open_source(reader("sft").config.data, "labels").notes[0]
+    assert not open_source(reader("sft", "data.path=[labels,labels/comparisons.jsonl]").config.data, "labels").notes
     assert len(read("sft", "data.path=[labels,labels/comparisons.jsonl]")) == 3
     assert len(read("sft", "data.format=paired")) == len(read("rm")) == 2
 
