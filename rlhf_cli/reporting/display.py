@@ -269,9 +269,8 @@ class Display:
         """A table with a head; lines: between its rows, for texts of several lines. Not shown with progress=none."""
         if self.mode == "none" and not is_detail:
             return
-        heads = (
-            Column(escape(visible(name)), overflow="fold") for name in table.head
-        )  # names may differ at their ends
+        # Names may differ at their ends, so they are folded rather than cut.
+        heads = (Column(escape(visible(name)), overflow="fold") for name in table.head)
         shown = RichTable(*heads, title=escape(message(table.caption)), title_justify="left", show_lines=lines)
         for row in table.rows:  # Text: brackets in a response are no markup
             shown.add_row(*(Text("–" if cell is None else visible(cell)) for cell in row))

@@ -30,7 +30,6 @@ PERFORMANCE = {
     "perf/tokens_per_s": "{:,.0f} tokens/s",
     "perf/peak_memory_gb": "{:.1f} GiB peak memory",
 }
-LONGEST = 800  # characters of a prompt or a response
 ALPHA = "Krippendorff's alpha: 1 = perfect agreement, 0 = chance"
 
 
@@ -182,7 +181,7 @@ def in_parts(table: Table, width: int) -> list[Table]:
     ]
 
 
-def cut(text: str, longest: int = LONGEST) -> str:
+def cut(text: str, longest: int) -> str:
     """The beginning of a text, with the number of characters that are left out."""
     more = len(text) - longest
     return text if more <= 0 else f"{text[:longest]} [… {more:,} more characters]"
@@ -242,24 +241,21 @@ def share(found: Mapping[str, float] | None) -> Cell:
 
 
 class Opinion(NamedTuple):
-    """cases: in which people and the reward disagree: the prompt, and of each response a heading (who wrote it, what is
-    thought of it) and its text."""
+    """headings: for each case in which people and the reward disagree, the policy and scores of each response."""
 
     figures: list[Table]
     remarks: list[str]
-    cases: list[tuple[str, list[tuple[str, str]]]]
+    headings: list[list[str]]
 
 
 def opinion(annotation: Mapping[str, Any]) -> Opinion:
     """Of the content of annotation.json."""
     people = "{people:.0%} of the scale" if annotation["mode"] == "rate" else "rank {people:.3g}"
     heading = "{policy}: raters " + people + ", reward {score:.3f}"
-    cases = [
-        (cut(case["prompt"]), [(heading.format(**found), cut(found["response"])) for found in case["responses"]])
-        for case in annotation.get("disagreements", [])
-    ]
+    cases = annotation.get("disagreements", [])
+    headings = [[heading.format(**found) for found in case["responses"]] for case in cases]
     figures = [_of_policies(annotation), _of_opponents(annotation["policies"]), _of_agreement(annotation["agreement"])]
-    return Opinion([table for table in figures if table.rows], _remarks(annotation), cases)
+    return Opinion([table for table in figures if table.rows], _remarks(annotation), headings)
 
 
 def _mean_cell(mean_and_std: Sequence[float] | None, count: int) -> Cell:
