@@ -11,7 +11,7 @@ import importlib
 import logging
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import deepspeed as ds
@@ -27,7 +27,7 @@ from pydantic import ValidationError
 from torch import nn
 
 from rlhf_cli.distributed import in_place
-from rlhf_cli.distributed.compiled.forwards import plain_kernels
+from rlhf_cli.distributed.compiled.forwards import using_kernels
 from rlhf_cli.distributed.gradient_buffers import GradientBuffers
 from rlhf_cli.distributed.ranks import SAVING, Ranks, any_rank, memory_phase
 from rlhf_cli.distributed.recomputation import Recomputation
@@ -371,7 +371,7 @@ def gathered_for_generation(engine: Engine) -> Iterator[nn.Module]:
     was_training = module.training
     module.eval()
     try:
-        with gathered(module.parameters()), plain_kernels() if engine.ranks.device.type == "cpu" else nullcontext():
+        with gathered(module.parameters()), using_kernels(compiled=False):
             yield module
     finally:
         module.train(was_training)

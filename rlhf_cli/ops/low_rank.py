@@ -1,12 +1,14 @@
-"""A frozen linear layer with a LoRA adapter, whose products add to their result in place.
+"""A frozen linear layer with a LoRA adapter, in fewer passes over memory than PEFT's.
 
-PEFT stores the adapter's output, scales it and adds it in separate passes over memory, and again for the gradient.
+PEFT scales the adapter's wide output and its gradient in passes of their own, and adds two gradients of the input. The
+output rounds exactly as PEFT's, since a policy and its reference may each take either path.
 
 Shapes: N rows, I input width, O output width, R rank.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import torch
@@ -33,10 +35,12 @@ class _AdaptedLinear(torch.autograd.Function):
     def forward(
         ctx: Any, hidden: Tensor, down: Tensor, up: Tensor, weight: Tensor, bias: Tensor | None, scale: float
     ) -> Tensor:
-        low = hidden.reshape(-1, hidden.shape[-1]) @ down.T
-        # The layer's own product comes first, so that a new adapter leaves its output exactly as it is.
-        output = F.linear(hidden, weight, bias).contiguous()
-        output.view(-1, len(weight)).addmm_(low, up.T, alpha=scale)
+        low = F.linear(hidden, down)
+        output = F.linear(hidden, weight, bias)
+        if math.frexp(scale)[0] == 0.5:  # a power of two rounds nothing
+            output.add_(F.linear(low, up), alpha=scale)
+        else:
+            output.add_(F.linear(low, up).mul_(scale))
         ctx.save_for_backward(hidden, low, down, up, weight)
         ctx.scale = scale
         return output.detach()  # autograd forbids in-place changes to a Function's view
@@ -50,7 +54,7 @@ class _AdaptedLinear(torch.autograd.Function):
         return (
             (of_low @ down).addmm_(rows, weight).view(hidden.shape) if needs[0] else None,
             of_low.T @ hidden.reshape(-1, hidden.shape[-1]) if needs[1] else None,
-            (rows.T @ low).mul_(ctx.scale) if needs[2] else None,
+            (rows.T @ low.reshape(-1, len(down))).mul_(ctx.scale) if needs[2] else None,
             None,
             None,
             None,

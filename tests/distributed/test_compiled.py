@@ -22,6 +22,7 @@ from rlhf_cli.models.lora import add_lora, merged_copies
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler, fused, low_rank, onednn
 from rlhf_cli.options.schema import LoraConfig
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
 from tests.support import rollout_cases, simulated_gpu
 from tests.support.dist_cases import make
 from tests.support.families import FAMILIES, family_model
@@ -182,7 +183,7 @@ def adapted(**settings):
 @pytest.mark.parametrize(
     ("settings", "num_fused"), [({}, 14), ({"use_rslora": True}, 14), ({"use_dora": True}, 0), ({"dropout": 0.1}, 0)]
 )
-def test_plain_adapters_add_in_place_with_the_gradients_of_peft(settings, num_fused):
+def test_plain_adapters_are_fused_with_the_gradients_of_peft(settings, num_fused):
     model = noisy(adapted(**settings))
     torch.manual_seed(0)
     expected = loss_and_gradients(model)
@@ -194,8 +195,9 @@ def test_plain_adapters_add_in_place_with_the_gradients_of_peft(settings, num_fu
     assert kernel.call_count == num_fused
 
 
-def test_a_new_adapter_leaves_the_logits_exactly_as_they_are():
-    model = adapted().bfloat16()
+@pytest.mark.parametrize("alpha", [4, 3])
+def test_an_adapter_rounds_exactly_as_in_peft(alpha):
+    model = noisy(adapted(alpha=alpha)).bfloat16()
     expected = model(batch()["input_ids"]).logits
     with counting_kernels():
         assert "adapters" in compile_alone(model)
@@ -396,17 +398,21 @@ def test_zero3_trains_alike_and_generation_is_plain(ranks):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("stage", [2, 3])
-def test_a_gpu_generates_with_the_compiled_kernels(ranks, stage):
+def test_only_the_steps_of_a_graph_decode_with_the_compiled_kernels(ranks, stage):
     model = noisy(adapted()).eval()
-    expected = model(batch()["input_ids"]).logits
+    tokens = batch()["input_ids"]
+    expected = model(tokens).logits[:, -1]
     engine = make(ranks, stage, model=model)
     lines = []
     with counting_kernels() as calls:
         probe.compile_model(engine.module, engine.forward, True, ranks, lines.append, twin=engine.unhooked)
         calls.clear()
-        engine.ranks = ranks._replace(device=torch.device("cuda"))
-        with gathered_for_generation(engine) as generating:
-            torch.testing.assert_close(generating(batch()["input_ids"]).logits, expected)
+        with gathered_for_generation(engine) as generating, torch.no_grad():
+            for kind in (InPlaceDecoder, GraphDecoder):
+                decoder = kind(plain_model(generating), 2, 16)
+                decoder.prefill(list(tokens.numpy()))
+                assert not calls
+                torch.testing.assert_close(decoder.step(tokens[:, -1]), expected)
     assert set(calls) == {"norm_formula", "gate_formula", "rotation_formula"}
     assert ("adapters" in lines[0]) == (stage == 2), "ZeRO-3 gathers a weight when its module is called"
 

@@ -34,9 +34,9 @@ class Projections(NamedTuple):
 
 
 @contextmanager
-def plain_kernels() -> Iterator[None]:
-    """Inside, compiled models run their own code. On a CPU, that is faster for the few rows of a decoding step."""
-    token = _is_suspended.set(True)
+def using_kernels(compiled: bool) -> Iterator[None]:
+    """Inside, compiled models run their kernels or their own code, which has less overhead for the rows of decoding."""
+    token = _is_suspended.set(not compiled)
     try:
         yield
     finally:
@@ -44,7 +44,7 @@ def plain_kernels() -> Iterator[None]:
 
 
 def suspendable(compiled: Method, plain: Method) -> Method:
-    """A method that is `plain` inside `plain_kernels`."""
+    """A method that is `plain` inside `using_kernels(compiled=False)`."""
 
     def method(*args: Any, **kwargs: Any) -> Any:
         return (plain if _is_suspended.get() else compiled)(*args, **kwargs)

@@ -1,6 +1,6 @@
 """Build the compiled kernels of a model, compare them with the plain code on its device, and install them.
 
-Compilation applies to the trained models and to the reference or teacher, and on a GPU also when they generate. Reward
+Compilation applies to the trained models and to the reference or teacher, and to decoding only in CUDA graphs. Reward
 sources and vision towers run uncompiled. A layer is replaced only if it computes exactly our formula, so LayerNorm,
 remote code and the RoPE of gpt-oss, DeepSeek-V3 and Llama 4 keep their own code. The softmax is not fused in
 `rlhf distill`, or with an adapter on the head. The dry run plans memory for the uncompiled model, which needs more.

@@ -19,6 +19,7 @@ from transformers.cache_utils import Cache, DynamicCache
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
+from rlhf_cli.distributed.compiled.forwards import using_kernels
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.internals.of_transformers import attention_implementation
@@ -465,12 +466,13 @@ class GraphDecoder(InPlaceDecoder):
         self.window.fixed = rows, columns, self._end
         self.window.is_trial = is_trial
         try:
-            logits = self.model(
-                input_ids=self._tokens[:rows, None],
-                attention_mask=mask,
-                position_ids=self._end - starts + self._all_shifts[:rows, None],
-                **self._with_cache,
-            ).logits[:, -1]
+            with using_kernels(compiled=True):  # a graph replays them without their overhead
+                logits = self.model(
+                    input_ids=self._tokens[:rows, None],
+                    attention_mask=mask,
+                    position_ids=self._end - starts + self._all_shifts[:rows, None],
+                    **self._with_cache,
+                ).logits[:, -1]
         finally:
             self.window.fixed = None
             self.window.is_trial = False

@@ -131,7 +131,8 @@ def train_model(
     if not checkpointer.attach(lambda: checkpoint_parts(engine, writer, uses_lisa), lambda: result_bytes):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 
-    is_compiled = compile_model(engine.module, engine.forward, config.model.compile, run.ranks, run.say)
+    setting = config.model.compile
+    is_compiled = compile_model(engine.module, engine.forward, setting, run.ranks, run.say, twin=engine.unhooked)
     run.update_manifest(compiled=is_compiled)
     check_image_inputs(engine.module, engine.forward, run.ranks)
     prepare_attention(engine.module, engine.forward, run, is_packed=config.packs_rows)
