@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
-"""The manual's table of speed and memory next to TRL on one GPU.
+"""Speed and memory next to TRL on one GPU.
 
     python scripts/benchmarks/one_gpu.py --runs 3 --trl-env ~/trl-env
-    python scripts/benchmarks/one_gpu.py --only sft --variants ours,trl-sorted,trl-single,trl-defaults
+    python scripts/benchmarks/one_gpu.py --only sft --variants ours,trl-defaults
     python scripts/benchmarks/one_gpu.py --size tiny --shorten 32         tries the path, also on a CPU
 
 Both programs train a Qwen3 with random weights in bf16, on the same random words. rlhf plans its own memory. TRL runs
-without gradient checkpointing and with each step's rows sorted by length. Neither program uses vLLM.
+uncompiled and without gradient checkpointing, in micro-batches of a fixed size; compare with its fastest variant.
+Its adapters are in fp32 and its full weights in bf16, while rlhf has bf16 weights with fp32 masters. Neither uses vLLM.
 
-Speed is tokens without padding per second, and in GRPO iterations per second, after the untimed first steps. Memory is
-the peak of the tensors on the GPU. GRPO's responses end at their limit, since a random model hardly ever ends one.
+Speed is tokens without padding per second, after the untimed first steps. In GRPO, it counts each response with its
+prompt and at its limit, since a random model hardly ever ends one. Memory is the peak of the tensors on the GPU.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import Any, NamedTuple
 
 import grpo
 import numpy as np
+import torch
 from harness import material
 from harness.compare import (
     TRL,
@@ -47,7 +49,6 @@ SUPERVISED: Variants = {
     "ours": ("ours", {}),
     "trl-sorted": ("training_trl", {"batching": "sorted"}),
     "trl-single": ("training_trl", {"batching": "single"}),
-    "trl-rebalance": ("training_trl", {"batching": "rebalance"}),
     "trl-defaults": ("training_trl", {"defaults": True, "micro_batch": 8}),
 }
 # The scripts for a CPU fix these options. Here, rlhf chooses them.
@@ -156,15 +157,18 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=list(WORKLOADS), default=list(WORKLOADS), help="default: all")
     parser.add_argument("--size", choices=list(SIZES), help="instead of each workload's own")
     add_numbers(parser, {"runs": 1, "threads": 8, "shorten": 1})
-    add_common(parser, {**SUPERVISED, **grpo.VARIANTS}, "ours,trl-sorted,trl", TRL)
+    variants = {**SUPERVISED, **grpo.VARIANTS}
+    add_common(parser, variants, "ours,trl-sorted,trl-single,trl,trl-continuous", TRL)
     options = parser.parse_args()
+    if unknown := set(options.variants.split(",")) - variants.keys():
+        parser.error(f"--variants: no {', '.join(unknown)}; allowed: {', '.join(variants)}")
     figures = {}
     rows = []
     with work_directory(options.work) as work:
         for name in options.only:
             figures[name] = measure(WORKLOADS[name], options, work)
             rows += table_rows(WORKLOADS[name], figures[name], options.shorten)
-    print(markdown(rows))
+    print(f"{markdown(rows)}\n\n{torch.cuda.get_device_name() if torch.cuda.is_available() else 'no GPU'}")
     finish(options, figures)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import math
 import os
 import runpy
 import subprocess
@@ -125,6 +126,14 @@ def test_training(benchmark: Any) -> None:
     ours, plain = benchmark("rm", *TRAINING)
     assert (ours["program"], plain["program"]) == ("ours", "plain")
     assert ours["first losses"].split(", ")[0] == plain["first losses"].split(", ")[0]
+
+
+@pytest.mark.slow
+def test_one_gpu(benchmark):
+    words = ("--size", "tiny", "--shorten", "64", "--threads", "1", "--variants", "ours", "--only", "sft", "grpo")
+    sft, grpo = benchmark("one_gpu", *words)
+    assert float(sft["first losses"].split(", ")[0]) == pytest.approx(math.log(8192) + 0.5, abs=0.3)  # unit variance
+    assert (grpo["workload"][:4], grpo["program"]) == ("GRPO", "ours")
 
 
 def test_ppo(benchmark: Any) -> None:
