@@ -37,7 +37,7 @@ class _AdaptedLinear(torch.autograd.Function):
     ) -> Tensor:
         low = F.linear(hidden, down)
         output = F.linear(hidden, weight, bias)
-        if math.frexp(scale)[0] == 0.5:  # a power of two rounds nothing
+        if scale >= 1 and math.frexp(scale)[0] == 0.5:  # a power of two rounds nothing, unless it underflows
             output.add_(F.linear(low, up), alpha=scale)
         else:
             output.add_(F.linear(low, up).mul_(scale))
