@@ -6,7 +6,7 @@
     python scripts/benchmarks/one_gpu.py --size tiny --shorten 32         tries the path, also on a CPU
 
 Both programs train a Qwen3 with random weights in bf16, on the same random words. rlhf plans its own memory. TRL runs
-uncompiled and without gradient checkpointing, in micro-batches of a fixed size; compare with its fastest variant.
+uncompiled, in micro-batches of a fixed size, and only `trl-defaults` recomputes; compare with its fastest variant.
 Its adapters are in fp32 and its full weights in bf16, while rlhf has bf16 weights with fp32 masters. Neither uses vLLM.
 
 Speed is tokens without padding per second, after the untimed first steps. In GRPO, it counts each response with its

@@ -133,7 +133,8 @@ def test_one_gpu(benchmark):
     words = ("--size", "tiny", "--shorten", "64", "--threads", "1", "--variants", "ours", "--only", "sft", "grpo")
     sft, grpo = benchmark("one_gpu", *words)
     assert float(sft["first losses"].split(", ")[0]) == pytest.approx(math.log(8192) + 0.5, abs=0.3)  # unit variance
-    assert (grpo["workload"][:4], grpo["program"]) == ("GRPO", "ours")
+    assert grpo["workload"].startswith("GRPO")
+    assert float(grpo["tokens/s"].split()[0].replace(",", "")) > 0
 
 
 def test_ppo(benchmark: Any) -> None:
