@@ -162,14 +162,14 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.variants.split(",")) - variants.keys():
         parser.error(f"--variants: no {', '.join(unknown)}; allowed: {', '.join(variants)}")
-    figures = {}
+    results = {}
     rows = []
     with work_directory(options.work) as work:
         for name in options.only:
-            figures[name] = measure(WORKLOADS[name], options, work)
-            rows += table_rows(WORKLOADS[name], figures[name], options.shorten)
+            results[name] = measure(WORKLOADS[name], options, work)
+            rows += table_rows(WORKLOADS[name], results[name], options.shorten)
     print(f"{markdown(rows)}\n\n{torch.cuda.get_device_name() if torch.cuda.is_available() else 'no GPU'}")
-    finish(options, figures)
+    finish(options, results)
 
 
 if __name__ == "__main__":
