@@ -41,7 +41,7 @@ GENERATED = [
     *(DOCS / "reference" / name for name in ("commands.md", "python.md", "notices.md")),
 ]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
-DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md", DOCS / "reference/data.md"]
+DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md"]
 # Their commands run in a project of `rlhf init`.
 PROJECT_PAGES = ("README.md:", "index.md:", "pipeline.md:", "sweep.md:", "eight-gpus.md:")
 READMES = sorted(page for folder in ("examples", "scripts") for page in (ROOT / folder).glob("*/README.md"))
