@@ -30,17 +30,16 @@ nav:
       - guides/pipeline.md
       - start/coming-from-trl.md
   - Guides:
-      - start/getting-started.md
       - guides/eight-gpus.md
       - guides/sft.md
       - guides/dpo.md
       - guides/rm.md
       - guides/grpo.md
       - guides/ppo.md
+      - guides/reviews.md
       - guides/reasoning.md
       - guides/tools.md
       - guides/agent.md
-      - guides/environments.md
       - guides/distill.md
       - guides/objectives.md
       - guides/inspect.md
@@ -52,9 +51,6 @@ nav:
       - guides/update.md
       - guides/sweep.md
       - guides/python.md
-  - Examples:
-      - start/reviews.md
-      - start/quickstart.md
   - Topics:
       - topics/data.md
       - topics/rewards.md
@@ -81,35 +77,33 @@ nav:
       - reference/troubleshooting.md
       - reference/notices.md
       - reference/benchmarks.md
-      - reference/published-pipelines.md
       - reference/other-tools.md
       - reference/upgrading.md
-      - design.md
-  - Options:
-      - config.md
-      - options/annotate.md
-      - options/chat.md
-      - options/data.md
-      - options/deepspeed.md
-      - options/distill.md
-      - options/dpo.md
-      - options/environment.md
-      - options/eval.md
-      - options/evaluate.md
-      - options/export.md
-      - options/generate.md
-      - options/generation.md
-      - options/kto.md
-      - options/launch.md
-      - options/logging.md
-      - options/lora.md
-      - options/merge.md
-      - options/model.md
-      - options/optim.md
-      - options/ppo.md
-      - options/raft.md
-      - options/reward.md
-      - options/rm.md
-      - options/run.md
-      - options/score.md
-      - options/train.md
+      - Options:
+          - config.md
+          - options/annotate.md
+          - options/chat.md
+          - options/data.md
+          - options/deepspeed.md
+          - options/distill.md
+          - options/dpo.md
+          - options/environment.md
+          - options/eval.md
+          - options/evaluate.md
+          - options/export.md
+          - options/generate.md
+          - options/generation.md
+          - options/kto.md
+          - options/launch.md
+          - options/logging.md
+          - options/lora.md
+          - options/merge.md
+          - options/model.md
+          - options/optim.md
+          - options/ppo.md
+          - options/raft.md
+          - options/reward.md
+          - options/rm.md
+          - options/run.md
+          - options/score.md
+          - options/train.md

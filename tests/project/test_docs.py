@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-import yaml
 from PIL import Image
 
 from rlhf_cli.cli import _split_flags, main
@@ -78,11 +77,16 @@ def test_every_option_has_a_heading_of_its_own():
 
 def test_the_index_and_the_site_list_every_page() -> None:
     pages = sorted(str(page.relative_to(DOCS)) for page in MANUAL if page != DOCS / "index.md")
-    _, *parts = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
-    assert sorted(page for part in parts for listed in part.values() for page in listed) == pages
+    navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:\n")[2]
+    assert sorted(re.findall(r"(?m)^ +- (\S+\.md)$", navigation)) == pages
     sections = [target for target in links(DOCS / "config.md") if target.startswith("options/")]
     listed = {target for target in links(DOCS / "index.md") if target.endswith(".md")}
     assert sorted({*listed, *sections}) == pages
+
+
+def test_the_handwritten_manual_and_the_changelog_stay_short() -> None:
+    assert sum(len(page.read_text("utf-8").split()) for page in MANUAL if page not in GENERATED) <= 35_000
+    assert len((ROOT / "CHANGELOG.md").read_text("utf-8").split()) <= 3_000
 
 
 def test_only_the_upgrade_page_names_earlier_releases() -> None:
