@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The five stages of RLHF on people's ratings of film reviews (docs/start/reviews.md). It needs no GPU.
+# The five stages of RLHF on people's ratings of film reviews (docs/guides/reviews.md). It needs no GPU.
 # Run it again to resume; a change repeats only the stages that it affects.
 #
 #   examples/reviews/run.sh                                   one seed, in runs/reviews

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The Shakespeare results of docs/reference/published-pipelines.md: PPO and RAFT with two seeds, on unseen openings.
+# Measure the Shakespeare pipeline (scripts/README.md): PPO and RAFT with two seeds, on unseen openings.
 # It takes the variables and arguments of scripts/shakespeare.sh. Run it again to resume.
 #
 #   scripts/benchmarks/shakespeare.sh
