@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
@@ -16,18 +16,19 @@ MISSING_GLYPH = r"Glyph \d+ .*missing from|Matplotlib currently does not support
 
 
 def choose_fonts(figure: Any) -> None:
-    """Add installed fonts to the texts of a figure that need them, and warn of characters that no font has."""
+    """Add the installed fonts that a figure needs to its `font.family`, and warn of characters that no font has."""
     from matplotlib.font_manager import FontProperties, findfont, get_font
     from matplotlib.text import Text
 
     known = get_font(findfont(FontProperties())).get_charmap()
-    texts = [text for text in figure.findobj(Text) if _unknown(text.get_text(), known)]
-    if not texts:
+    texts = figure.findobj(Text)
+    chars = frozenset(char for text in texts for char in "".join(text.get_text().split()) if ord(char) not in known)
+    if not chars:
         return
-    families, missing = _families_with(_unknown("".join(text.get_text() for text in texts), known))
-    for text in texts:
-        text.set_fontfamily([*text.get_fontfamily(), *families])
-    if missing:
+    families = _families_with(chars)
+    for text in texts:  # matplotlib takes each character from the first family that has it
+        text.set_fontfamily([*text.get_fontfamily(), *sorted(families, key=lambda name: -len(families[name]))])
+    if missing := chars.difference(*families.values()):
         problem = f"plots show boxes for characters that no installed font has ({''.join(sorted(missing)[:NUM_SHOWN])})"
         notify("installation", f"{problem}; install one, such as fonts-noto-cjk on Debian and Ubuntu", subject="font")
 
@@ -46,26 +47,17 @@ def without_glyph_warnings() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def _unknown(text: str, known: Container[int]) -> frozenset[str]:
-    return frozenset(char for char in text if ord(char) not in known and not char.isspace())
-
-
 @cache
-def _families_with(chars: frozenset[str]) -> tuple[list[str], frozenset[str]]:
-    """Register fonts for these characters, the most complete first. Returns their names, and what they all lack."""
+def _families_with(chars: frozenset[str]) -> dict[str, set[str]]:
+    """Register the fonts that have some of these characters. Returns the characters of each family."""
     from matplotlib import font_manager
 
-    fonts = []
+    families = {}
     # matplotlib's cached list lacks the fonts that were installed after its first use.
     for path in sorted(font_manager.findSystemFonts()):
         with suppress(OSError, RuntimeError, ValueError):  # a corrupt file, or a font of bitmaps
             font = font_manager.get_font(path)
             if found := {char for char in chars if font.get_char_index(ord(char))}:
-                fonts.append((found, font_manager.ttfFontProperty(font).name, path))
-    families = []
-    for found, name, path in sorted(fonts, key=lambda font: -len(font[0])):
-        if found & chars or name in families:  # or another weight of a chosen font
-            font_manager.fontManager.addfont(path)
-            families.append(name)
-            chars -= found
-    return list(dict.fromkeys(families)), chars
+                font_manager.fontManager.addfont(path)
+                families[font_manager.ttfFontProperty(font).name] = found
+    return families
