@@ -35,7 +35,7 @@ COLOURS = ("#0072b2", "#d55e00", "#008a63", "#b5508c", "#a67a00", "#2f95cf", "#5
 GRID = "#d8dce1"
 MARKERS = "os^D"
 LINE_WIDTHS = {"path": 0.4, "seed": 1.2}  # of the curves that show no errors
-TOOLTIP = "tooltip:"  # begins the id of a line that has one
+PART = "part:"  # with an index, the id of the artists of a `Part`
 STYLE = {"svg.fonttype": "none", "svg.hashsalt": "rlhf", "text.parse_math": False, "font.size": 9}
 LARGE = {"font.size": 11, "figure.constrained_layout.w_pad": 0.12, "figure.constrained_layout.h_pad": 0.12}
 LEGEND_CHARS = 32  # per line
@@ -124,6 +124,14 @@ class Chart(NamedTuple):
     @property
     def points(self) -> list[Point]:
         return [point for curve in self.curves for point in curve.points]
+
+
+class Part(NamedTuple):
+    """A curve or an alarm as it was drawn. name: of the curve, or of the alarm's run; label: for a legend."""
+
+    name: str
+    label: str
+    line: Any
 
 
 def as_number(value: object) -> float | None:
@@ -215,7 +223,7 @@ def plot_run(
     path = run_dir / "plots" / run.info.plot_file
     with _png(path, "\n".join([f"rlhf {command or stage}: {run.name}", *raised]), len(charts)) as panels:
         for axes, chart in zip(panels, charts, strict=True):
-            _draw(axes, chart)
+            draw_chart(axes, chart)
             axes.set_title(visible(chart.title))
             if len(chart.curves) > 1:
                 axes.legend()
@@ -233,7 +241,7 @@ def plot_scores(run_dir: Path, evaluation: Row) -> Path:
         labelled = evaluation["reward"]["type"] == "labels"
         scores.set(xlabel="probability of the row's own label" if labelled else "score", ylabel="sequences")
         scores.legend()
-        _draw(calibration, calibration_chart([(run_dir.name, evaluation)]))
+        draw_chart(calibration, calibration_chart([(run_dir.name, evaluation)]))
     return path
 
 
@@ -256,9 +264,19 @@ def _png(path: Path, title: str, count: int) -> Iterator[list[Any]]:
 def write_png(chart: Chart, path: Path) -> None:
     """Write a chart with its title and legend. The background is white, so that it is readable on a dark page too."""
     import matplotlib
+    from matplotlib.figure import Figure
 
     with matplotlib.rc_context(STYLE | LARGE):
-        _save(_with_legend(chart, chart.title), path, dpi=180, facecolor="white")
+        figure = Figure(figsize=(8.4, 4.6), layout="constrained")
+        axes = figure.subplots()
+        parts = draw_chart(axes, chart)
+        figure.suptitle(visible(chart.title), x=0.015, ha="left", fontweight="bold", wrap=True)
+        axes.set_title(chart.note, loc="left", fontsize="small")
+        lines = [part.line for part in parts]
+        labels = [_wrapped(visible(part.label)) for part in parts]
+        size = "medium" if len(parts) <= 10 else "xx-small"
+        axes.legend(lines, labels, loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=size)
+        _save(figure, path, dpi=180, facecolor="white")
 
 
 def _save(figure: Any, path: Path, **settings: Any) -> None:
@@ -269,44 +287,35 @@ def _save(figure: Any, path: Path, **settings: Any) -> None:
     aside.rename(path)
 
 
-def _with_legend(chart: Chart, title: str = "") -> Any:
-    """A large figure that explains itself."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(8.4, 4.6), layout="constrained")
-    axes = figure.subplots()
-    _draw(axes, chart)
-    figure.suptitle(visible(title), x=0.015, ha="left", fontweight="bold", wrap=True)
-    axes.set_title(chart.note, loc="left", fontsize="small")
-    lines = [line for line in axes.lines if (line.get_gid() or "").startswith(TOOLTIP)]
-    labels = [_wrapped(str(line.get_gid()).removeprefix(TOOLTIP)) for line in lines]
-    size = "medium" if len(lines) <= 10 else "xx-small"
-    axes.legend(lines, labels, loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=size)
-    return figure
-
-
 def _wrapped(label: str) -> str:
     """Break a long label of a legend, first before a remark in parentheses."""
     parts = re.split(r" (?=\()", label) if len(label) > LEGEND_CHARS else [label]
     return "\n".join(textwrap.fill(part, LEGEND_CHARS, break_on_hyphens=False) for part in parts)
 
 
-def _draw(axes: Any, chart: Chart) -> None:
-    draw_axes(axes, chart)
+def draw_chart(axes: Any, chart: Chart) -> list[Part]:
+    """Draw a chart without its title and legend."""
+    _draw_axes(axes, chart)
+    parts: list[Part] = []
     for curve in sorted(chart.curves, key=lambda curve: curve.kind != "training"):  # held-out ones on top
-        line = draw_curve(axes, curve)
+        earlier = set(axes.get_children())
+        line = _draw_curve(axes, curve)
         line.set_label(curve.kind)
-        tooltip = f"{curve.name}, {curve.kind}" if curve.kind in ("training", "held-out") else curve.name
-        line.set_gid(TOOLTIP + visible(tooltip))
+        for artist in set(axes.get_children()) - earlier:
+            artist.set_gid(f"{PART}{len(parts)}")
+        label = f"{curve.name}, {curve.kind}" if curve.kind in ("training", "held-out") else curve.name
+        parts.append(Part(curve.name, label, line))
     for alarm in chart.alarms:
-        colour = COLOURS[alarm.slot % len(COLOURS)]
-        line = axes.axvline(alarm.step, color=colour, linestyle=":", linewidth=1, marker="x", markevery=[0])
-        line.set_gid(TOOLTIP + visible(alarm.text))
+        color = COLOURS[alarm.slot % len(COLOURS)]
+        style = {"linestyle": ":", "linewidth": 1, "marker": "x", "markeredgewidth": 1.8}  # no run has this marker
+        line = axes.axvline(alarm.step, color=color, markevery=[1], clip_on=False, gid=f"{PART}{len(parts)}", **style)
+        parts.append(Part(alarm.text.removesuffix(f": alarm {alarm.name}"), alarm.text, line))
+    return parts
 
 
-def draw_axes(axes: Any, chart: Chart) -> None:
+def _draw_axes(axes: Any, chart: Chart) -> None:
     """Set a chart's labels, scales and grid, and draw its reference lines."""
-    axes.set(xlabel=chart.x_label, ylabel=chart.y_label)
+    axes.set(xlabel=chart.x_label, ylabel=visible(chart.y_label))
     axes.grid(color=GRID, linewidth=0.7)
     axes.ticklabel_format(scilimits=(-2, 5))  # short labels
     axes.spines[["top", "right"]].set_visible(False)
@@ -319,11 +328,12 @@ def draw_axes(axes: Any, chart: Chart) -> None:
         start = min((point.x for point in chart.points), default=0.0)
         axes.plot([start, 1], [start, 1], ":", color="black", linewidth=0.8)
     if any(curve.kind == "gain" for curve in chart.curves):
+        axes.ticklabel_format(scilimits=(-3, 5))  # a factor above the axis is easily missed
         axes.set_axisbelow(True)
         axes.axhline(0, color="black", linewidth=0.8)
 
 
-def draw_curve(axes: Any, curve: Curve) -> Any:
+def _draw_curve(axes: Any, curve: Curve) -> Any:
     """Draw a curve in the style of its kind and slot, and return its line."""
     style = {"color": COLOURS[curve.slot % len(COLOURS)], "linestyle": "-" if curve.slot < len(COLOURS) else "--"}
     marker = MARKERS[curve.slot % len(MARKERS)]

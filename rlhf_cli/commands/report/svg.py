@@ -6,13 +6,12 @@ import html
 import io
 import re
 from collections.abc import Callable
-from typing import Any
 
 from markupsafe import Markup
 
 from rlhf_cli.errors import visible
 from rlhf_cli.reporting.fonts import without_glyph_warnings
-from rlhf_cli.reporting.plots import COLOURS, GRID, STYLE, Chart, draw_axes, draw_curve
+from rlhf_cli.reporting.plots import COLOURS, GRID, PART, STYLE, Chart, draw_chart
 
 # In inches. The margins are fixed, because a constrained layout takes twice as long.
 SIZES = {"small": (4.2, 2.8), "medium": (6.0, 2.8), "large": (7.0, 3.8)}
@@ -20,7 +19,6 @@ NARROW = 4.2  # the width at which labels can be read on a phone
 LEFT = 0.72
 BOTTOM = 0.45
 TOP = 0.2
-PART = "part:"  # begins the id of an artist that belongs to a curve or an alarm
 
 
 def as_svg(chart: Chart, classes: Callable[[str], str], size: str = "small") -> Markup:
@@ -48,36 +46,15 @@ def _render(chart: Chart, classes: Callable[[str], str], width: float, height: f
     with matplotlib.rc_context(STYLE), without_glyph_warnings():  # the browser chooses the font
         figure = Figure(figsize=(width, height))
         figure.subplots_adjust(left=LEFT / width, right=0.98, bottom=BOTTOM / height, top=1 - TOP / height)
-        parts = _draw_parts(figure.subplots(), chart._replace(y_label=visible(chart.y_label)))
+        parts = draw_chart(figure.subplots(), chart)
         metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
         figure.savefig(out, format="svg", transparent=True, metadata=metadata)
 
     def opening(match: re.Match[str]) -> str:
-        name, tooltip = parts[int(match[1])]
-        return f'<g class="{classes(name)}"><title>{html.escape(visible(tooltip))}</title>'
+        part = parts[int(match[1])]
+        return f'<g class="{classes(part.name)}"><title>{html.escape(visible(part.label))}</title>'
 
     return re.sub(rf'<g id="{PART}(\d+)">', opening, _in_page_style(out.getvalue()))
-
-
-def _draw_parts(axes: Any, chart: Chart) -> list[tuple[str, str]]:
-    """Draw a chart. Returns the name and the tooltip of each part, whose index is in the ids of its artists."""
-    draw_axes(axes, chart)
-    if any(curve.kind == "gain" for curve in chart.curves):
-        axes.ticklabel_format(scilimits=(-3, 5))  # a factor above the axis is easily missed
-    parts: list[tuple[str, str]] = []
-    for curve in sorted(chart.curves, key=lambda curve: curve.kind != "training"):  # held-out ones on top
-        earlier = set(axes.get_children())
-        draw_curve(axes, curve)
-        for artist in set(axes.get_children()) - earlier:
-            artist.set_gid(f"{PART}{len(parts)}")
-        tooltip = f"{curve.name}, {curve.kind}" if curve.kind in ("training", "held-out") else curve.name
-        parts.append((curve.name, tooltip))
-    for alarm in chart.alarms:
-        color = COLOURS[alarm.slot % len(COLOURS)]
-        style = {"linestyle": ":", "linewidth": 1, "marker": "x", "markeredgewidth": 1.8}  # no run has this marker
-        axes.axvline(alarm.step, color=color, markevery=[1], clip_on=False, gid=f"{PART}{len(parts)}", **style)
-        parts.append((alarm.text.removesuffix(f": alarm {alarm.name}"), alarm.text))
-    return parts
 
 
 def _in_page_style(document: str) -> str:
