@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import is_private_file, write_text
 from rlhf_cli.store.layout import RUN_CONFIG
-from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.manifest import entries, read_manifest
 
 COMMENT = "# history of this run: "  # begins a line of config.yaml
 
@@ -33,22 +33,16 @@ def history_of(manifest: Mapping[str, Any]) -> list[Change]:
     lengths = manifest.get("extended_from")
     for option, earlier in lengths.items() if isinstance(lengths, dict) else ():
         changes.append(Change("extended", f"{option} was extended from {', then from '.join(map(str, earlier))}"))
-    for rate in _entries(manifest, "rate_changes"):
+    for rate in entries(manifest, "rate_changes"):
         if rate.get("step") != 0:  # otherwise all of its steps had the new rate
             text = f"{rate.get('option')} went from {rate.get('before')} to {rate.get('after')}{_when(rate)}"
             changes.append(Change("rate_changed", text))
-    for edit in _entries(manifest, "code_changes"):
+    for edit in entries(manifest, "code_changes"):
         text = f"{Path(str(edit.get('path'))).name} was edited{_when(edit)}"
         changes.append(Change("edited code", text, edit.get("before")))
-    if _entries(manifest, "data_changes"):
+    if entries(manifest, "data_changes"):
         changes.append(Change("data_changed", "the data changed when the run was resumed"))
     return list(dict.fromkeys(changes))
-
-
-def _entries(manifest: Mapping[str, Any], key: str) -> list[dict[str, Any]]:
-    """A report also describes corrupt manifests."""
-    stored = manifest.get(key)
-    return [entry for entry in stored if isinstance(entry, dict)] if isinstance(stored, list) else []
 
 
 def _when(entry: Mapping[str, Any]) -> str:

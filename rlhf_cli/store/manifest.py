@@ -64,6 +64,12 @@ def stored_manifest(run_dir: Path) -> Manifest:
     return cast(Manifest, manifest)
 
 
+def entries(manifest: Mapping[str, Any], key: str) -> list[dict[str, Any]]:
+    """Return a list of objects in a manifest without the corrupt ones, since a report also describes such a run."""
+    stored = manifest.get(key)
+    return [entry for entry in stored if isinstance(entry, dict)] if isinstance(stored, list) else []
+
+
 def describe_memory_plan(manifest: Mapping[str, Any]) -> str:
     """Return the memory options that a run chose at its last start; empty if it chose none."""
     plan = manifest.get("memory_plan") or {}

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.results import key_metric
-from rlhf_cli.commands.report.runs import RunRecord, entries, manifest_of
+from rlhf_cli.commands.report.runs import RunRecord, manifest_of
 from rlhf_cli.common.notices import has_collapsed
 from rlhf_cli.reporting.plots import Row
 from rlhf_cli.store.locate import find_input, find_parent
+from rlhf_cli.store.manifest import entries
 
 BOX_WIDTH = 260
 BOX_HEIGHT = 92

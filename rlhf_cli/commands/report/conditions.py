@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from rlhf_cli.commands.report.runs import RunRecord, attempt
 from rlhf_cli.commands.report.stored_responses import Prompt
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
+from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.options.schema.source_types import readers_of, type_of
 from rlhf_cli.runs.input_files import code_digests, recorded_inputs
@@ -135,8 +136,7 @@ def _is_higher_better(source: Mapping[str, Any]) -> bool:
 def selected_measure(run: RunRecord) -> str:
     """The measure by which an RL run has chosen its policy; see `SelectionPlan.measure`."""
     select_by = run.settings.get("eval.select_by")
-    selection = run.manifest.get("selection")
-    measure = selection.get("measure") if isinstance(selection, dict) else None
+    measure = option_in(run.manifest, "selection.measure")
     is_penalized = run.status != "complete" and run.series("eval_score")  # only a finished run stores its measure
     return str(measure or (f"reward/{select_by}" if select_by else "score" if is_penalized else "reward"))
 

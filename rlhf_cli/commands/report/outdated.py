@@ -8,6 +8,7 @@ from rlhf_cli.errors import RlhfError
 from rlhf_cli.runs.inputs import ComparedInput
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.judgements import has_judgements
+from rlhf_cli.store.needed import shown
 from rlhf_cli.store.versions import is_set_aside
 
 
@@ -29,9 +30,9 @@ class Outdated:
         for named, state in self.inputs(run_dir):
             parent = named.run_dir
             if state == "changed":
-                found.append(f"{named.option}: {shown_path(named.place)} has changed")
+                found.append(f"{named.option}: {shown(named.place)} has changed")
             elif parent and parent not in visited and not _is_final(parent) and self.reasons(parent, visited):
-                found.append(f"{named.option}: {shown_path(parent)} is outdated")
+                found.append(f"{named.option}: {shown(parent)} is outdated")
         return found
 
     def replaced_parents(self, run_dir: Path) -> set[Path]:
@@ -52,7 +53,3 @@ class Outdated:
 def _is_final(run_dir: Path) -> bool:
     """Whether no command will replace a run: it holds judgements, or is set aside, or is a checkpoint of such a run."""
     return has_judgements(run_dir) or any(map(is_set_aside, (run_dir, run_dir.parent.parent)))
-
-
-def shown_path(path: Path) -> Path:
-    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path

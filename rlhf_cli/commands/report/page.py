@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -12,7 +13,6 @@ from rlhf_cli import __version__
 from rlhf_cli.commands.report.chain import draw_chain, make_chain
 from rlhf_cli.commands.report.comparison import comparison_blocks
 from rlhf_cli.commands.report.curves import chart_groups
-from rlhf_cli.commands.report.figures import write_figures
 from rlhf_cli.commands.report.gains import gain_charts
 from rlhf_cli.commands.report.images import Thumbnails
 from rlhf_cli.commands.report.legend import Legend
@@ -38,11 +38,15 @@ from rlhf_cli.common.files import write_text
 from rlhf_cli.common.notices import RESULT, WARNING
 from rlhf_cli.errors import DataError, require_local, visible
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.options.schema.reward import unique_names
 from rlhf_cli.reporting import conversation, plots
 from rlhf_cli.reporting.analysis.stored import stored_prompt
 from rlhf_cli.reporting.score_tables import judge_remarks, score_remarks
 from rlhf_cli.store.history import history_of
 from rlhf_cli.store.manifest import utc_now
+
+FIGURE_NAME_CHARS = 80
 
 
 def write_report(places: Sequence[Path], out: Path, figures: Path | None = None) -> list[RunRecord]:
@@ -84,7 +88,7 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
     if figures is not None:
         others = [(block.heading, chart) for block in blocks for chart in block.charts]
         others += [(group.heading, chart) for group in curves for chart in group.charts]
-        write_figures([*(("", chart) for chart in gains), *others], figures)
+        _write_figures([*(("", chart) for chart in gains), *others], figures)
     document = _template().render(
         title=f"rlhf report: {runs[0].name if len(runs) == 1 else f'{len(runs)} runs'}",
         version=__version__,
@@ -119,6 +123,18 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
         without_empty_columns=without_empty_columns,
     )
     return document.strip() + "\n"
+
+
+def _write_figures(charts: Sequence[tuple[str, plots.Chart]], folder: Path) -> None:
+    """Write each chart, given with the heading of its group, under its title. Raises DataError if that fails."""
+    titles = (f"{heading} {chart.title}".lower() for heading, chart in charts)
+    names = ["_".join(re.findall(r"\w+", title, re.ASCII))[:FIGURE_NAME_CHARS] for title in titles]
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, (_, chart) in zip(unique_names([None] * len(names), names), charts, strict=True):
+            plots.write_png(chart, folder / f"{name}.png")
+    except OSError as error:
+        raise DataError(f"figures={folder} cannot be written ({error.strerror}); choose another directory") from None
 
 
 def _problems(runs: Sequence[RunRecord]) -> Iterator[tuple[str, str]]:
@@ -182,9 +198,7 @@ def _command(run: RunRecord) -> str:
 
 
 def _verdict(run: RunRecord) -> object:
-    reward = run.manifest.get("reward")
-    verdict = reward.get("verdict") if isinstance(reward, dict) and run.info.trains else None
-    return verdict.get("text") if isinstance(verdict, dict) else None
+    return option_in(run.manifest, "reward.verdict.text") if run.info.trains else None
 
 
 def describe_notices(run: RunRecord, severity: str) -> list[str]:

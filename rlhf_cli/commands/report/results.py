@@ -8,12 +8,12 @@ from contextlib import suppress
 from datetime import datetime
 from statistics import fmean
 
-from rlhf_cli.commands.report.runs import Group, RunRecord, entries, with_scale
+from rlhf_cli.commands.report.runs import Group, RunRecord, with_scale
 from rlhf_cli.options.schema.stages.info import DISTINCT_2, EVAL_REWARD, KL, LENGTH, REWARD
 from rlhf_cli.reporting.plots import Point, as_number
 from rlhf_cli.reporting.score_tables import score_tables
 from rlhf_cli.reporting.tables import Cell, Table, gain_cell, is_shown, with_error
-from rlhf_cli.store.manifest import describe_memory_plan
+from rlhf_cli.store.manifest import describe_memory_plan, entries
 
 PHASES = {"generation": "perf/generate_s", "rewards": "perf/score_s", "training": "perf/train_s"}
 AUC = "eval_rewards/auc"
@@ -112,7 +112,7 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
     students = {
         "divergence": lambda run: run.settings.get(f"{run.stage}.divergence"),
         "iterations": _progress,
-        "held-out KL to the teacher, before → after": _kl_change,
+        "held-out KL to the teacher, before → after": lambda run: _change(run, "eval_kl_per_token"),
         "held-out reward, before → after": reward_change,
         "training loss": _last(".4f", "loss"),
         "length": _held_out("eval_length", LENGTH, digits=1),
@@ -220,10 +220,6 @@ def _tax(run: RunRecord) -> Cell:
     return _estimate(run, "alignment_tax")
 
 
-def _time(run: RunRecord) -> Cell:
-    return duration(run.last("seconds"))
-
-
 def _progress(run: RunRecord) -> Cell:
     """The last step or iteration, and the status of a run that did not finish."""
     steps = f"{run.lines[-1]['step']:,}" if run.lines else "0"
@@ -233,10 +229,6 @@ def _progress(run: RunRecord) -> Cell:
 def reward_change(run: RunRecord) -> Cell:
     """The held-out reward at the start, and that of the result or else the newest."""
     return _change(run, *EVAL_REWARD)
-
-
-def _kl_change(run: RunRecord) -> Cell:
-    return _change(run, "eval_kl_per_token")
 
 
 def _comparable(run: RunRecord, *names: str) -> list[Point]:
@@ -286,7 +278,7 @@ def time_and_memory(runs: Sequence[RunRecord]) -> Table:
     columns: dict[str, Callable[[RunRecord], Cell]] = {
         "algorithm": lambda run: run.algorithm,
         "wall-clock time": _wall_clock,
-        "time in steps": _time,
+        "time in steps": lambda run: duration(run.last("seconds")),
         **{phase: lambda run, phase=phase: duration(phases(run).get(phase)) for phase in (*PHASES, OTHER)},
         "samples": _last(",.0f", "samples"),
         "tokens": _last(",.0f", "num_tokens"),
@@ -322,7 +314,8 @@ def provenance(runs: Sequence[RunRecord]) -> Table:
         return "\n".join(f"{e['path']} ({e.get('kept', '?')} of {e.get('rows', '?')} rows)" for e in named) or None
 
     def versions(run: RunRecord) -> Cell:
-        return None if run.versions is None else ", ".join(f"{k} {v}" for k, v in run.versions.items())
+        stored = run.manifest.get("versions")
+        return ", ".join(f"{k} {v}" for k, v in stored.items()) if isinstance(stored, dict) else None
 
     columns = {
         "status": lambda run: run.status,

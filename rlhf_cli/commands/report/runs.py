@@ -21,6 +21,7 @@ from rlhf_cli.data.kept_images import IMAGES
 from rlhf_cli.distributed.process import FailureReport, read_failures
 from rlhf_cli.errors import DataError, RlhfError, message
 from rlhf_cli.options.schema import flatten, public
+from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.reward import OWN_MOMENTS
@@ -39,7 +40,7 @@ from rlhf_cli.reporting.score_tables import (
 from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.layout import is_run
-from rlhf_cli.store.manifest import read_manifest, with_derived_values
+from rlhf_cli.store.manifest import entries, read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.run_files import read_run_config
 from rlhf_cli.store.upgrade import upgrade_metrics
@@ -223,8 +224,7 @@ class RunRecord(RunMetrics):
     @property
     def is_selection_routine(self) -> bool:
         """Whether model/ is known to be the last policy, without a caveat. Releases up to 0.6.0 did not store this."""
-        stored = self.manifest.get("selection")
-        return isinstance(stored, dict) and bool(stored.get("routine"))
+        return bool(option_in(self.manifest, "selection.routine"))
 
     @property
     def notices(self) -> list[Notice]:
@@ -238,12 +238,6 @@ class RunRecord(RunMetrics):
                 text = f"{leak.get('rows')} held-out rows were trained on in {leak.get('run_dir')}"
                 notices += [Notice("inherited_leakage", 0, text)] if leak.get("rows") else []
         return notices
-
-    @property
-    def versions(self) -> Row | None:
-        """Of the packages, by name; None if the manifest has none."""
-        found = self.manifest.get("versions")
-        return found if isinstance(found, dict) else None
 
     def last(self, *names: str) -> float | None:
         """That of the model which a finished run has made, and which need not be the last one; else the newest."""
@@ -334,8 +328,7 @@ def read_run(path: Path, name: str) -> RunRecord:
     # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.
     files = list((evaluation_files(path) or step_files(path)).items())
     evaluations = numbered_files(path / "evaluation", r"step_([0-9]+)\.json")
-    metrics = manifest.get("metrics")
-    of_model = as_number(metrics.get("best_step", metrics.get("best_iteration"))) if isinstance(metrics, dict) else None
+    of_model = run.final_metrics.get("best_step", run.final_metrics.get("best_iteration"))
     delivered = files[-1:] if of_model is None else [file for file in files if file[0] == of_model]
     ends = dict.fromkeys([*files[:1], *delivered])
     evaluation = evaluations.get(-1 if of_model is None else int(of_model)) or next(
@@ -420,12 +413,6 @@ def _checked_summary(summary: Row) -> Row:
 def manifest_of(path: Path, problems: list[str]) -> Row:
     """{} for one that is missing or damaged, which is added to the problems."""
     return attempt(lambda: dict(read_manifest(path)), {}, path / "manifest.json", problems)
-
-
-def entries(manifest: Row, key: str) -> list[Row]:
-    """A list of objects in a manifest, without what is damaged."""
-    found = manifest.get(key)
-    return [entry for entry in found if isinstance(entry, dict)] if isinstance(found, list) else []
 
 
 def attempt[T](read: Callable[[], T], default: T, path: Path, problems: list[str], effect: str = "") -> T:

@@ -10,6 +10,7 @@ from rlhf_cli.commands.report.runs import RunRecord
 from rlhf_cli.config.recipes import default_values
 from rlhf_cli.options.automatic import block
 from rlhf_cli.options.schema import STAGES, flatten, known_keys, to_dict
+from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.options import item_class
 from rlhf_cli.options.schema.reward import OWN_MOMENTS
 from rlhf_cli.reporting.tables import Cell, Table, cut
@@ -32,10 +33,10 @@ def differences(runs: Sequence[RunRecord]) -> list[str]:
         names: dict[str, list[str]] = {}
         for run in runs:
             if run.config:
-                value = _value(run.config, key)
+                value = option_in(run.config, key)
                 if key == "eval.temperature" and value is None:  # evaluations follow the rollouts
-                    value = _value(run.config, "generation.temperature")
-                if key == "reward.normalize" and _value(run.config, "reward.moments") in OWN_MOMENTS:
+                    value = option_in(run.config, "generation.temperature")
+                if key == "reward.normalize" and option_in(run.config, "reward.moments") in OWN_MOMENTS:
                     value = False  # the logged rewards keep their scale
                 names.setdefault(as_typed(value), []).append(run.name)
         if len(names) > 1 and any(value.startswith("[{") for value in names):  # too long to be read here
@@ -89,18 +90,12 @@ def automatic_values(run: RunRecord) -> Table | None:
     return Table(f"Automatic values of {run.name}", ["options", "reason"], rows, words=2) if rows else None
 
 
-def _value(values: Any, key: str) -> Any:
-    for part in key.split("."):
-        values = values.get(part) if isinstance(values, Mapping) else None
-    return values
-
-
 def _by_option(config: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
     """Values by full key. An option may be a mapping itself, as deepspeed.json is."""
     found: dict[str, Any] = {}
     for key, value in flatten(config):
         option = next((option for option in options if key.startswith(f"{option}.")), key)
-        found[option] = value if option == key else _value(config, option)
+        found[option] = value if option == key else option_in(config, option)
     return {key: value for key, value in found.items() if key in options or value != {}}
 
 

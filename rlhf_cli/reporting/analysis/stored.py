@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -10,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.data.kept_images import image_paths
 
 ROLLOUTS = "rollouts"  # the folder in a run directory
@@ -100,13 +100,9 @@ def stream_responses(path: Path, on_corrupt: Callable[[int], None] = lambda numb
     """`read_responses` line by line. A last line without its end is still being written, and is not corrupt."""
     group = -1
     last_key = None
-    with suppress(FileNotFoundError), path.open("rb") as file:
-        for number, line in enumerate((line for line in file if line.endswith(b"\n")), start=1):
-            try:
-                row = json.loads(line)
-            except ValueError, RecursionError:
-                row = None
-            if not (isinstance(row, dict) and isinstance(row.get("response"), str | list)):
+    with suppress(FileNotFoundError):
+        for number, _, row in scan_lines(path):
+            if row is None or not isinstance(row.get("response"), str | list):
                 on_corrupt(number)
                 continue
             key = (row.get("group"), row.get("prompt_row"), row.get("prompt"))
