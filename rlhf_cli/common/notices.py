@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from rlhf_cli import errors
@@ -30,7 +29,7 @@ MAX_EVENTS = 5  # of one code; further ones are only logged
 INBOX = "logs/notices"  # in a run directory
 SHOWN = "logs/shown_notices"  # likewise; see `hand_over`
 KEPT = "notices"  # in a folder of reusable results
-# Later stages raise these again about a result of an earlier one; see `stating_once`.
+# Later stages raise these again about a result of an earlier one; see reporting/next_commands.py.
 PASSED_ON = ("weak_reward_model",)
 STATED_VARIABLE = "RLHF_STATED_NOTICES"  # names a folder of those that have been printed
 # The alarms with which an evaluated policy counts as collapsed.
@@ -315,17 +314,6 @@ def kept_with(results: Path) -> Iterator[None]:
         yield
     finally:
         handler.kept = None
-
-
-@contextmanager
-def stating_once() -> Iterator[None]:
-    """Among the stages that the body starts, only the first prints a notice of `PASSED_ON`. All of them store it."""
-    with TemporaryDirectory(prefix="rlhf-notices-") as folder:
-        os.environ[STATED_VARIABLE] = folder
-        try:
-            yield
-        finally:
-            os.environ.pop(STATED_VARIABLE, None)
 
 
 def hand_over(run_dir: Path) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from tempfile import TemporaryDirectory
 
-from rlhf_cli.common.notices import stating_once
+from rlhf_cli.common.notices import STATED_VARIABLE
 
 VARIABLE = "RLHF_IN_CHAIN"  # the environment reaches every rank and node
 
@@ -14,12 +15,13 @@ VARIABLE = "RLHF_IN_CHAIN"  # the environment reaches every rank and node
 @contextmanager
 def without_next_commands() -> Iterator[None]:
     """Hide the `next:` commands of the stages that the body starts, and their repeats of each other's warnings."""
-    os.environ[VARIABLE] = "1"
-    try:
-        with stating_once():
+    with TemporaryDirectory(prefix="rlhf-notices-") as folder:
+        os.environ.update({VARIABLE: "1", STATED_VARIABLE: folder})
+        try:
             yield
-    finally:
-        os.environ.pop(VARIABLE, None)
+        finally:
+            os.environ.pop(VARIABLE, None)
+            os.environ.pop(STATED_VARIABLE, None)
 
 
 def shows_next_commands() -> bool:
