@@ -79,6 +79,33 @@ class ToolProtocol:
         lengths = [len(pieces[token]) if token < len(pieces) else 0 for token in turn.token_ids[::-1].tolist()]
         return int((np.cumsum(lengths) <= len(self.end_mark(turn).encode())).sum())
 
+    def sample(
+        self, prompt: Prompt, sequences: list[list[np.ndarray]], turns: list[Response], ending: Ending, episode: Episode
+    ) -> Sample:
+        """Join a finished episode into a sample, in the group of its problem.
+
+        Args:
+            sequences: Of each, the tokens of its prompt, and then of its turns and what is between them, alternating.
+        """
+        (prompt_ids, _), *rest = ((part, number % 2 == 1) for parts in sequences for number, part in enumerate(parts))
+        ends = np.cumsum([sum(map(len, parts)) for parts in sequences]) - len(prompt_ids)
+        logprobs = [turn.logprobs for turn in turns if turn.logprobs is not None]
+        versions = [turn.versions for turn in turns if turn.versions is not None]
+        return Sample(
+            prompt=prompt,
+            group=prompt.row_number,
+            prompt_ids=prompt_ids,
+            response_ids=np.concatenate([part for part, _ in rest]),
+            loss_mask=np.concatenate([np.full(len(part), is_sampled) for part, is_sampled in rest]),
+            restarts=tuple(ends[:-1].tolist()),
+            text="\n".join(turn.text for turn in turns),
+            num_text_tokens=sum(len(turn.token_ids) for turn in turns) - self.num_end_tokens(turns[-1]),
+            ending=ending,
+            logprobs=np.concatenate(logprobs) if logprobs else None,
+            versions=np.concatenate(versions) if versions else None,
+            episode=episode,
+        )
+
 
 class RunningEpisode:
     """An episode alternates between steps that wait for its tool process and steps that use the tokenizer.
@@ -275,31 +302,11 @@ class RunningEpisode:
     def sample(self) -> Sample:
         """The finished episode, in the group of its problem."""
         assert self.ending is not None
-        parts = self._parts()
-        logprobs = [turn.logprobs for turn in self.turns if turn.logprobs is not None]
-        versions = [turn.versions for turn in self.turns if turn.versions is not None]
-        last = self.turns[-1]
-        num_end_tokens = self.protocol.num_end_tokens(last)
-        return Sample(
-            prompt=self.prompt,
-            group=self.prompt.row_number,
-            prompt_ids=self.prompt_ids,
-            response_ids=np.concatenate(parts),
-            loss_mask=np.concatenate([np.full(len(part), i % 2 == 0) for i, part in enumerate(parts)]),
-            text="\n".join(turn.text for turn in self.turns),
-            num_text_tokens=sum(len(turn.token_ids) for turn in self.turns) - num_end_tokens,
-            ending=self.ending,
-            logprobs=np.concatenate(logprobs) if logprobs else None,
-            versions=np.concatenate(versions) if versions else None,
-            episode=Episode(
-                self.prompt_messages,
-                tuple(self.messages),
-                tuple(self.uses),
-                self.reward,
-                self.attributes,
-                self.ending == "crash",
-            ),
+        has_crashed = self.ending == "crash"
+        episode = Episode(
+            self.prompt_messages, tuple(self.messages), tuple(self.uses), self.reward, self.attributes, has_crashed
         )
+        return self.protocol.sample(self.prompt, [[self.prompt_ids, *self._parts()]], self.turns, self.ending, episode)
 
     def _context(self) -> np.ndarray:
         return np.concatenate([self.prompt_ids, *self._parts()]) if self.turns else self.prompt_ids

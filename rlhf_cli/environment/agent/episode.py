@@ -454,15 +454,8 @@ class AgentEpisode:
     def sample(self) -> Sample:
         """The finished episode, in the group of its problem."""
         assert self.ending is not None
-        parts = [(part, number % 2 == 1) for sequence in self.sequences for number, part in enumerate(sequence.parts)]
-        (prompt_ids, _), *rest = parts
-        ends = np.cumsum([sum(map(len, sequence.parts)) for sequence in self.sequences]) - len(prompt_ids)
-        turns = [turn for sequence in self.sequences for turn in sequence.turns]
-        logprobs = [turn.logprobs for turn in turns if turn.logprobs is not None]
-        versions = [turn.versions for turn in turns if turn.versions is not None]
-        num_end_tokens = self.protocol.num_end_tokens(turns[-1])
         has_crashed = self.ending == "crash"
-        num_turns = 0 if self.is_empty else len(turns)
+        num_turns = 0 if self.is_empty else len(self.turns)
         record = AgentRecord(
             self.sequences[-1].tools,
             num_turns,
@@ -472,27 +465,12 @@ class AgentEpisode:
             self.num_failed_starts,
             self.failure,
         )
-        return Sample(
-            prompt=self.prompt,
-            group=self.prompt.row_number,
-            prompt_ids=prompt_ids,
-            response_ids=np.concatenate([part for part, _ in rest]),
-            loss_mask=np.concatenate([np.full(len(part), is_sampled) for part, is_sampled in rest]),
-            restarts=tuple(ends[:-1].tolist()),
-            text="\n".join(turn.text for turn in turns),
-            num_text_tokens=sum(len(turn.token_ids) for turn in turns) - num_end_tokens,
-            ending=self.ending,
-            logprobs=np.concatenate(logprobs) if logprobs else None,
-            versions=np.concatenate(versions) if versions else None,
-            episode=Episode(
-                prompt=self.prompt_messages,
-                messages=tuple(self.messages),
-                tool_uses=tuple(self.uses),
-                reward=0.0 if has_crashed and self.setup.terms.needs_reward else self.event.get("reward"),
-                has_crashed=has_crashed,
-                agent=record,
-            ),
+        reward = 0.0 if has_crashed and self.setup.terms.needs_reward else self.event.get("reward")
+        episode = Episode(
+            self.prompt_messages, tuple(self.messages), tuple(self.uses), reward, has_crashed=has_crashed, agent=record
         )
+        sequences = [sequence.parts for sequence in self.sequences]
+        return self.protocol.sample(self.prompt, sequences, self.turns, self.ending, episode)
 
     def _warn(self, subject: str, message: str) -> None:
         if not (self.setup.is_trial and subject in ("rejection", "empty")):
