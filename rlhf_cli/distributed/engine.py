@@ -19,7 +19,6 @@ import torch
 from deepspeed.accelerator import cuda_accelerator, get_accelerator
 from deepspeed.runtime import compiler
 from deepspeed.runtime.keep_in_fp32 import keep_in_fp32_pattern
-from deepspeed.runtime.zero import partition_parameters
 from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
 from deepspeed.runtime.zero.offload_config import OffloadStateTypeEnum
 from deepspeed.runtime.zero.partition_parameters import ZeroParamStatus
@@ -289,30 +288,11 @@ def sharded_loading(deepspeed: DeepspeedConfig, dtype: torch.dtype) -> Iterator[
 
     alive = HfDeepSpeedConfig(ds_config(deepspeed, dtype, max_grad_norm=0.0))
     try:
-        with _exact_ranges(), transposing_by_shape(full_shape):
+        with transposing_by_shape(full_shape):
             yield
     finally:
         unset_hf_deepspeed_config()
         del alive
-
-
-@contextmanager
-def _exact_ranges() -> Iterator[None]:
-    """Keep zero.Init from casting `torch.arange` to the weights' dtype, which would round RoPE's frequencies.
-
-    transformers does the same from 5.23 on.
-    """
-    wrap = partition_parameters.zero_wrapper_for_fp_tensor_constructor
-
-    def wrap_exactly(function: Any, target_fp_dtype: torch.dtype | None, **more: Any) -> Any:
-        is_range = function is partition_parameters._orig_torch_arange
-        return wrap(function, target_fp_dtype=None if is_range else target_fp_dtype, **more)
-
-    partition_parameters.zero_wrapper_for_fp_tensor_constructor = wrap_exactly
-    try:
-        yield
-    finally:
-        partition_parameters.zero_wrapper_for_fp_tensor_constructor = wrap
 
 
 # --- gathered weights

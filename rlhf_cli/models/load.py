@@ -304,10 +304,6 @@ def load_weights(
         if is_quantized:
             check_scales(config, tensors, path)
             report["unexpected_keys"] = check_dequantized(loaded, report["unexpected_keys"], path)
-    if is_dequantizable(config):
-        for parameter in loaded.parameters():
-            if parameter.dtype == torch.bfloat16:  # transformers 5.20 converts MXFP4 to it, whatever `dtype` is
-                parameter.data = parameter.data.to(dtype)
     # Many models do not train the embedding of their pad token. It is often also the token that ends a turn, and real
     # padding has no gradient anyway.
     loaded.get_input_embeddings().padding_idx = None

@@ -93,10 +93,8 @@ def test_weight_conversions_are_recorded_and_decide_the_saved_names(tmp_path):
     assert of_transformers.weight_conversions(model) is None
 
 
-def test_a_processors_defaults_are_in_one_of_two_places():
-    kind = transformers.Idefics3Processor
-    older = of_transformers.older_processor_defaults(kind)
-    assert (getattr(kind, "images_kwargs", None) or older["images_kwargs"])["return_row_col_info"]
+def test_a_processor_has_the_settings_that_it_passes_in_each_call():
+    assert transformers.Idefics3Processor.images_kwargs["return_row_col_info"]
 
 
 # --- PEFT

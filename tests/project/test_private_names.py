@@ -14,7 +14,7 @@ PERMITTED = {
     "rlhf_cli/distributed/ranks.py": "_get_default_store default_pg_timeout default_pg_nccl_timeout",
     # DeepSpeed
     "rlhf_cli/distributed/": """
-        __compatible_ops__ compile pynvml zero_wrapper_for_fp_tensor_constructor _orig_torch_arange
+        __compatible_ops__ compile pynvml
         _clean_inflight_param_registry _global_grad_norm _hp_mapping _link_all_hp_params
         _prefetch_bucket_sz _max_reuse_distance_in_numel _max_available_parameters_in_numel
         _DeepSpeedZeRoOffload__allgather_stream _DeepSpeedZeRoOffload__inflight_param_registry

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import ModuleType, SimpleNamespace
@@ -107,11 +107,6 @@ def using_weight_conversions(model: PreTrainedModel, transforms: Sequence[Any]) 
         yield
     finally:
         del model._weight_conversions
-
-
-def older_processor_defaults(processor_class: Any) -> Mapping[str, Any]:
-    """The settings that a processor passes in each call, where transformers 5.20 has them."""
-    return getattr(processor_class.valid_processor_kwargs, "_defaults", {})
 
 
 # --- patches

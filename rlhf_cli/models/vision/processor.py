@@ -24,7 +24,7 @@ from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
 from transformers.utils import is_torchvision_available
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.internals.of_transformers import older_processor_defaults, pillow_as_torchvision_backend
+from rlhf_cli.models.internals.of_transformers import pillow_as_torchvision_backend
 from rlhf_cli.models.load import explain_load_error, read_config
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.options.schema import ModelLoadingConfig
@@ -208,7 +208,8 @@ class Processor:
         if unknown := self.kwargs.keys() - own - of_images:
             known = ", ".join(sorted(own | image_processor.to_dict().keys() - {"image_processor_type"}))
             raise ModelError(f"{KWARGS}: the processor of {self.name} has no setting {min(unknown)!r}; it has {known}")
-        overridden = {} if self.is_tested else _call_defaults(kind)
+        # A processor passes these in each call, whatever its image processor has stored.
+        overridden = {} if self.is_tested else getattr(kind, "images_kwargs", None) or {}
         for name in self.kwargs:
             if FIXED.fullmatch(name) or re.fullmatch(ALSO_FIXED.get(model_type, ""), name) or name in overridden:
                 raise ModelError(f"{KWARGS}: {name} cannot be changed for {self.name}; remove it")
@@ -248,12 +249,6 @@ def _token_obstacle(inner: Any) -> str | None:
     if list(theirs["input_ids"][0]) != inner.tokenizer(ours, add_special_tokens=False).input_ids:
         return "its processor changes the text, or an image's tokens depend on the other images of a row"
     return None
-
-
-def _call_defaults(kind: Any) -> Mapping[str, Any]:
-    """The image settings that a processor passes in each call, whatever its image processor has stored."""
-    older = older_processor_defaults(kind)
-    return dict(getattr(kind, "images_kwargs", None) or older.get("images_kwargs", {}))
 
 
 def _own_settings(kind: Any) -> set[str]:
