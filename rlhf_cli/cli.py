@@ -19,9 +19,8 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import naming_stages
 from rlhf_cli.common.wrapping import print_help
 from rlhf_cli.config.hints.commands import unknown_command
-from rlhf_cli.config.hints.flags import explain, is_flag
-from rlhf_cli.config.hints.messages import unknown_option
-from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, ConfigError, Problem, RlhfError, message
+from rlhf_cli.config.hints.messages import is_flag, unknown_flags, unknown_option
+from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError, message
 from rlhf_cli.node.system import require_linux
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.options.schema.options import collect
@@ -153,7 +152,7 @@ def _run(command: str, words: list[str]) -> int:
     if command not in USAGE:
         raise ConfigError(Problem("", unknown_command(command, [*STAGES, *USAGE, *TOOLS, "chain"])))
     if command == "chat" and any(map(is_flag, words)):
-        return _reject_flags(command, words, [])
+        raise ConfigError(unknown_flags(command, words))
     if flags := [word for word in words if word.startswith("-")]:
         raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; {USAGE[command]}"))
     return _report(words) if command == "report" else _chat(words)
@@ -192,11 +191,9 @@ def _chain(words: list[str]) -> int:
 
 def _stage(stage: str, words: list[str], chain: Sequence[str] = ()) -> int:
     flags, overrides = _split_flags(words)
-    directories = [word for word in overrides if word.startswith("--config-dir=")]
-    others = [word for word in overrides if word not in directories]
+    others = [word for word in overrides if not word.startswith("--config-dir=")]
     if any(map(is_flag, others)):
-        known_flags = ["--cfg=job" if flag == "--cfg" else flag for flag in sorted(flags)]
-        return _reject_flags(stage, others, [*known_flags, *directories])
+        raise ConfigError(unknown_flags(stage, others))
     # The slow imports (Hydra, 0.15 s) come only where they are needed.
     from rlhf_cli.config.request import owners_in
 
@@ -235,12 +232,6 @@ def _run_or_preview(stage: str, flags: set[str], overrides: list[str], chain: Se
     if "--multirun" in flags:
         return sweep.preview_sweep(stage, overrides, preview) if preview else sweep.run_sweep(stage, overrides)
     return preview(stage, overrides) if preview else job.run(stage, overrides).exit_code
-
-
-def _reject_flags(command: str, words: list[str], known_flags: list[str]) -> int:
-    for line in explain(command, words, known_flags):  # each a message, whose length has a limit
-        tell(line)
-    return EXIT_BAD_REQUEST
 
 
 def _split_flags(words: list[str]) -> tuple[set[str], list[str]]:
@@ -344,12 +335,12 @@ def _chat(words: list[str]) -> int:
 
     # Names of a sweep's runs have a = too.
     places = [word for word in words if "=" not in word or "/" in word.partition("=")[0] or Path(word).exists()]
-    given: dict[str, str | None] = dict(word.partition("=")[::2] for word in words if word not in places)
+    given = dict(word.partition("=")[::2] for word in words if word not in places)
     sections = {key.partition(".")[0] for key in known_keys(ChatConfig)}
     unknown = [key for key in given if _chat_key(key).partition(".")[0] not in sections]
     options = _chat_options([f"{key}={value}" for key, value in given.items() if key not in unknown])
     config, unfit, unmet = collect(ChatConfig, options)
-    problems = [Problem(key, unknown_option("chat", key, given)) for key in unknown]
+    problems = [Problem(key, unknown_option("chat", key, given[key])) for key in unknown]
     problems += [*unfit, *unmet, *check_chat(config, places)]
     if not places:
         problems.insert(0, Problem("", f"no policy given; {USAGE['chat']}"))

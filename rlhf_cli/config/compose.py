@@ -19,8 +19,6 @@ from rlhf_cli.config import automatic
 from rlhf_cli.config.branch_point import continued_run, with_branch_point
 from rlhf_cli.config.choices import Origin, started_at
 from rlhf_cli.config.deepspeed_file import changes_since
-from rlhf_cli.config.hints.advice import as_text
-from rlhf_cli.config.hints.messages import misplaced_value
 from rlhf_cli.config.layers import BY_STAGE, USER, VARS, Source, split_unknown, unknown_options
 from rlhf_cli.config.line_breaks import with_line_breaks
 from rlhf_cli.config.merge import Merged
@@ -210,10 +208,9 @@ def _value_problems(requested: Merged, merged: Merged) -> list[Problem]:
     """Return the problems with unknown keys and with single values, of the command and then of a stored run."""
     stage = merged.stage
     written = [layer.spelled for layer in requested.layers if not layer.is_deletion]
-    given = {key: as_text(value) for spelled in written for key, value in spelled.items()}
     problems = [Problem(key, f"{message}; give the list first") for key, message in merged.unplaced.items()]
     for key, message in unknown_options(requested.spelling, split_unknown(stage.config, requested.raw)[1]):
-        if f"${{{key}}}" in str(given):
+        if f"${{{key}}}" in str(written):
             message += f". A value that exists only for ${{...}} goes under `{VARS}`: ${{{VARS}.{key}}}"
         elif any(key in other.options for other in STAGES.values()) and requested.place(key):
             message += f". A file for several stages lists them under `{BY_STAGE}`"
@@ -222,8 +219,7 @@ def _value_problems(requested: Merged, merged: Merged) -> list[Problem]:
     problems += [Problem(key, "is masked in this copy of a config; give its value again") for key in hidden]
     unfit = requested.checked[1]
     problems = _as_shown(requested, problems + unfit)
-    problems += _as_shown(merged, [problem for problem in merged.checked[1] if problem not in unfit])
-    return [Problem(key, message + misplaced_value(stage.name, key, given)) for key, message in problems]
+    return problems + _as_shown(merged, [problem for problem in merged.checked[1] if problem not in unfit])
 
 
 def _as_shown(merged: Merged, problems: list[Problem]) -> list[Problem]:

@@ -15,7 +15,6 @@ import yaml
 
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.defaults_list import Entry
-from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import unknown_choice, unknown_option
 from rlhf_cli.config.owners import option_owners
 from rlhf_cli.config.recipes import default_choices
@@ -24,7 +23,7 @@ from rlhf_cli.config.spelling import Spelling, aliased, canonical, conflicts
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import STAGES, StageInfo, flatten
 from rlhf_cli.options.schema.edits import Whole, from_leaves
-from rlhf_cli.options.schema.options import nearest, nested, united
+from rlhf_cli.options.schema.options import FromEnv, nearest, nested, united
 
 VARS = "vars"
 BY_STAGE = "stages"
@@ -197,14 +196,13 @@ def split_unknown(schema: Any, values: Mapping[str, Any], prefix: str = "") -> t
 
 def unknown_options(spelling: Spelling, unknown: Mapping[str, Any]) -> list[Problem]:
     """Problems with the keys of a file, or of `section={...}`."""
-    given: dict[str, str | None] = {"conf": None}  # the file may have made the settings that a suggestion needs
-    given |= {spelling.of(key): as_text(value) for key, value in unknown.items()}
     stage = spelling.stage
     problems = []
     for key, value in unknown.items():
         is_choice = key in default_choices(stage) and isinstance(value, str)
-        wrong = unknown_choice(stage.name, key, str(as_text(value))) if is_choice else None
-        problems.append(Problem(key, wrong or unknown_option(stage.name, spelling.of(key), given, quote_value=False)))
+        shown = value.written if isinstance(value, FromEnv) else value  # never the content of a variable
+        wrong = unknown_choice(stage.name, key, shown) if is_choice else None
+        problems.append(Problem(key, wrong or unknown_option(stage.name, spelling.of(key))))
     return problems
 
 

@@ -112,7 +112,7 @@ def with_owners_named(problem: Problem, arguments: list[str], stage: StageInfo, 
     The usual hint would translate it for this stage: PPO's number of iterations would become the length of SFT.
     """
     key = problem.key
-    given: dict[str, str | None] = dict(word.lstrip("+").partition("=")[::2] for word in arguments)
+    given = dict(word.lstrip("+").partition("=")[::2] for word in arguments)
     if key not in given or owners_of(key, [stage, *listed]):
         return problem
     name, _, rest = key.partition(".")
@@ -121,4 +121,4 @@ def with_owners_named(problem: Problem, arguments: list[str], stage: StageInfo, 
         return problem
     if owners_of(rest, [meant]):
         return Problem(key, f"is not an option; use {shlex.quote(f'stages.{key}={given[key]}')}")
-    return Problem(key, with_stage(unknown_option(name, key, given), option_owners(meant)))
+    return Problem(key, with_stage(unknown_option(name, key, given[key]), option_owners(meant)))

@@ -17,7 +17,7 @@ from hydra.errors import HydraException
 from rlhf_cli.common.files import MAX_YAML_LEVELS
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config import layers
-from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
+from rlhf_cli.config.hints.messages import key_for, unknown_choice, unknown_option
 from rlhf_cli.config.layers import BY_STAGE, FREE_FORM, VARS, Layer, Source, is_json_path, not_a_stage
 from rlhf_cli.config.owners import INPUTS, Skipped, key_of, name_its_stage, option_owners, owners_of, training_owners
 from rlhf_cli.config.recipes import default_choices, group_config, options
@@ -77,13 +77,12 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
         advice = "name one recipe, whose defaults list can include others"
         parsed.problems.append(Problem("conf", f"is given {num_confs} times; {advice}"))
     words = [word for word in words if not word.startswith((CONF, CONFIG_DIR))]
-    given: dict[str, str | None] = dict(word.lstrip("+").partition("=")[::2] for word in words)
     for word in words:
         owners = owners_of(word, listed) or training_owners(stage, word)
         if owners and stage not in owners and not _is_shared_choice(stage, word, search, listed):
             problem = _skip(word, owners, search, parsed)
         else:
-            problem = _read(stage, word, search, given, parsed)
+            problem = _read(stage, word, search, parsed)
         if problem:
             parsed.problems.append(problem)
     for position in (layers.SHARED_ARGUMENTS, layers.STAGE_ARGUMENTS):
@@ -108,7 +107,7 @@ def _skip(word: str, owners: Sequence[StageInfo], search: SearchPath, parsed: Wo
     """Add a word for other stages to `parsed`, or return what is wrong with it."""
     key = key_of(word)
     alone = Words()
-    if problem := _read(owners[0], word, search, {key: word.partition("=")[2]}, alone):
+    if problem := _read(owners[0], word, search, alone):
         return problem
     choice = next((str(group.value()) for group, _ in alone.groups if not group.is_delete()), None)
     if choice and choice in options(key, owners[0]):
@@ -124,9 +123,7 @@ def _skip(word: str, owners: Sequence[StageInfo], search: SearchPath, parsed: Wo
     return None
 
 
-def _read(
-    stage: StageInfo, word: str, search: SearchPath, given: dict[str, str | None], parsed: Words
-) -> Problem | None:
+def _read(stage: StageInfo, word: str, search: SearchPath, parsed: Words) -> Problem | None:
     """Add one word to `parsed`, or return what is wrong with it."""
     rest = word.lstrip("+~")
     prefix = word.removesuffix(rest)
@@ -143,18 +140,16 @@ def _read(
         if argument.is_deletion and list_of(stage, key) and key.rpartition(".")[2].lstrip("-").isdecimal():
             return Problem(key, "an entry cannot be deleted, as in Hydra; give the list without it")
     key = _with_deepspeed_file(stage, key, text, parsed)
-    return _read_override(stage, argument._replace(key=key), search, given, parsed)
+    return _read_override(stage, argument._replace(key=key), search, parsed)
 
 
-def _read_override(
-    stage: StageInfo, argument: _Argument, search: SearchPath, given: dict[str, str | None], parsed: Words
-) -> Problem | None:
+def _read_override(stage: StageInfo, argument: _Argument, search: SearchPath, parsed: Words) -> Problem | None:
     """Add the choice of a group, a deletion or an assignment to `parsed`, or return what is wrong with it."""
     prefix, key, text, has_value = argument
     hint = _type_of(stage, canonical(stage, key))
     target = _target_of(stage, argument, search)
     if target is None:
-        return Problem(key, unknown_option(stage.name, key, given | {key: text}, quote_value=has_value))
+        return Problem(key, unknown_option(stage.name, key, text if has_value else None))
     override = _parse_single_value(argument, "str list" if target == "group" else hint)
     if isinstance(override, Problem):
         return override
@@ -235,7 +230,7 @@ def _read_for_stage(stage: StageInfo, prefix: str, word: str, search: SearchPath
     if equals or not rest:
         return Problem(f"{BY_STAGE}.{name}", f"is a section; name one of its options, e.g. {BY_STAGE}.{name}.run_dir")
     alone = Words()
-    if problem := _read(other, prefix + rest, search, {rest.partition("=")[0]: rest.partition("=")[2]}, alone):
+    if problem := _read(other, prefix + rest, search, alone):
         message = with_stage(problem.message, option_owners(other))
         return Problem(f"{BY_STAGE}.{name}.{problem.key}".rstrip("."), message)
     parsed.layers += [Layer({BY_STAGE: {name: layer.values}}, Source.ARGUMENT) for layer in alone.layers]
@@ -343,6 +338,6 @@ def _quoted(text: str) -> str:
 
 def _not_an_assignment(stage: StageInfo, word: str) -> Problem:
     tip = " (no spaces around =)" if word.startswith("=") else ""
-    if not tip and (advice := positional(stage.name, word)):
-        tip = f"; did you mean {described(advice)}?"
+    if not tip and (key := key_for(stage.name, word)):
+        tip = f"; is it the value of {key}?"
     return Problem("", f"{word!r} is not of the form key=value{tip}")

@@ -12,7 +12,6 @@ from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
-from rlhf_cli.config.hints.flags import explain
 from rlhf_cli.config.owners import option_owners
 from rlhf_cli.distributed.engine import make_engine, param_groups
 from rlhf_cli.errors import ConfigError
@@ -144,10 +143,6 @@ def test_a_setting_that_is_not_applied_is_a_warning(tmp_path, monkeypatch):
     job.run_composed(composed)
     job.run_composed(compose_edited("sft", composed.config, composed))
     assert seen == [("ignored_option", True)] * 2
-
-
-def test_the_flag_of_transformers_is_answered_with_the_file():
-    assert "rlhf sft deepspeed=Zero3.json" in "\n".join(explain("sft", ["--deepspeed", "Zero3.json"], []))
 
 
 @pytest.mark.parametrize(

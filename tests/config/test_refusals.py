@@ -168,8 +168,8 @@ sft | deepspeed=zero4 | lora=zzz | model.arch=x | ppo.kl_coef=1 | learning_rate=
     lora: has no option 'zzz'; allowed: none, qlora, r16
     model.arch: is a section; set one of its options, e.g. model.arch.type=...
     ppo.kl_coef: is not an option of `rlhf sft`; it belongs to `rlhf ppo`
-    learning_rate: is not an option of `rlhf sft`; use optim.lr=1
-    seed: is not an option of `rlhf sft`; use train.seed=1
+    learning_rate: is not an option of `rlhf sft`; use optim.lr
+    seed: is not an option of `rlhf sft`; use train.seed
     beta: is not an option of `rlhf sft`; it belongs to `rlhf dpo`
 sft | train.epochs=0 | optim.lr=nan | train.max_steps=1.5 | train.seed=true | train.log_every=1e400 | lora.enabled=1
 | optim.schedule=cosin | optim.betas=[0.9,1.0] | optim.eps=fast
@@ -369,8 +369,8 @@ ppo | ppo.advantage=rloo | ppo.lam=0.9 | ppo.critic_lr=0.1 | ppo.kl_target=5.0 |
 | ppo.ptx.data.packing=true | ppo.ptx.data.filters.drop_generated=true | eval.num_prompts=8 | eval.tax_rows=8
 | generation.vllm.memory=0.3 | ppo.importance_cap=2 | num_generations=8 | beta=0.1 | optim.beta=0.9
 | ppo.ptx.data.template=hh | data.num_held_out=0
-    num_generations: is not an option of `rlhf ppo`; use ppo.samples_per_prompt=8
-    beta: is not an option of `rlhf ppo`; use ppo.kl_coef=0.1
+    num_generations: is not an option of `rlhf ppo`; use ppo.samples_per_prompt
+    beta: is not an option of `rlhf ppo`; use ppo.kl_coef
     optim.beta: is not an option of `rlhf ppo`; did you mean optim.betas?
     ppo.ptx.data.template: is not an option
     generation.vllm.memory: is only used with generation.engine=vllm

@@ -18,7 +18,7 @@ from rlhf_cli.commands.chain.summary import Attempt, show_summary
 from rlhf_cli.common.messages import tell, tell_error
 from rlhf_cli.common.stage_prefix import naming_stages, with_stage
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.hints.flags import is_flag
+from rlhf_cli.config.hints.messages import is_flag
 from rlhf_cli.config.layers import not_a_stage
 from rlhf_cli.config.request import owners_in, read_request
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError

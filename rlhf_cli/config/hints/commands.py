@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from rlhf_cli.config.hints.advice import is_typo
+from rlhf_cli.config.hints.lookup import is_typo
 
 # What to run instead, for the names of other tools.
 INSTEAD = {

@@ -1,18 +1,18 @@
-"""The text of errors about keys, choices of config groups and arguments that are not of the form key=value."""
+"""The text of errors about keys, flags, choices of config groups and arguments that are not of the form key=value."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
 from pathlib import PurePath
 
-from rlhf_cli.config.hints.advice import Advice, arguments, command_named, is_typo
-from rlhf_cli.config.hints.lookup import advise, listed, stages_with
-from rlhf_cli.config.recipes import options, recipes, wrong_choice
+from rlhf_cli.config.hints.lookup import Hint, find, is_typo, options_of, stages_with
+from rlhf_cli.config.recipes import default_choices, options, recipes, wrong_choice
 from rlhf_cli.config.spelling import aliased, canonical
+from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.removed import removal_of
 
+OTHER_TOOLS = "docs/reference/other-tools.md"
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
 MAX_STAGES = 6  # a longer list of the stages that have an option helps nobody
 HYDRA_PLUGIN = re.compile(r"hydra[./](launcher|sweeper)\b")
@@ -20,76 +20,53 @@ NO_PLUGINS = (
     "Hydra's launchers and sweepers are not used. -m sweeps over a grid, sweep.parallel=N runs N at a time, and"
     " launch=slurm starts the ranks inside a Slurm job. A search, such as Optuna's, can call rlhf_cli.api"
 )
+OWN_FLAGS = {"dry_run": "--dry-run", "multirun": "--multirun", "sweep": "--multirun", "help": "--help"}
 
 
-def spelled(command: str, advice: Advice, written: Collection[str], name_both: bool = True) -> Advice:
-    """Advice in the spelling of the user's keys, `written`: grpo.* or ppo.*.
-
-    name_both: what to do if they show neither; name both spellings, or keep ppo.*.
-    """
-    if command not in STAGES or not STAGES[command].alias:
-        return advice
-    section = STAGES[command].stage
-    alias = STAGES[command].alias
-    used = {key.lstrip("-").partition(".")[0] for key in written if "." in key}
-    if alias not in used and (section in used or not name_both):
-        return advice
-    settings = {aliased(STAGES[command], key): value for key, value in advice.settings.items()}
-    note = re.sub(rf"\b{section}\.(?=[a-z])", f"{alias}.", advice.note)
-    renamed = [key for key in advice.settings if key not in settings]
-    if renamed and alias not in used:  # stored configs and the messages of a running job have this name
-        note = "; ".join(filter(None, [f"same as {', '.join(renamed)}", note]))
-    return advice._replace(settings=settings, note=note)
+def _described(command: str, key: str, hint: Hint) -> str:
+    """Return a hint as text. It has the names of the stage's help, unless the key has their other spelling."""
+    stage = STAGES.get(command)
+    names = " or ".join(aliased(stage, name) if stage and aliased(stage, key) == key else name for name in hint.options)
+    return hint.note or (f"use {names}" if hint.is_known else f"did you mean {names}?")
 
 
-def described(advice: Advice) -> str:
-    """The settings to type, and the note."""
-    if advice.settings and advice.note:
-        return f"{arguments(advice.settings)} ({advice.note})"
-    return arguments(advice.settings) or advice.note
-
-
-def unknown_option(command: str, key: str, given: Mapping[str, str | None], quote_value: bool = True) -> str:
-    """The problem with a key that a stage or `chat` lacks.
-
-    given: the values of all arguments, this one included; quote_value: False for a file, which may hold secrets.
-    """
+def unknown_option(command: str, key: str, value: str | None = None) -> str:
+    """Return the problem with a key that a stage or `chat` lacks. Pass no `value` of a file, which may hold secrets."""
     if HYDRA_PLUGIN.match(key):
         return NO_PLUGINS
-    if removal := removal_of(canonical(STAGES[command], key) if command in STAGES else key):
+    name = canonical(STAGES[command], key) if command in STAGES else key
+    if removal := removal_of(name):
         return removal
     wrong = f"is not an option of `rlhf {command}`"
-    got = f" (got {given[key]})" if quote_value else ""
-    if advice := advise(command, key, given):
-        advice = spelled(command, advice, given)
-        if advice.is_typo:
-            return f"{wrong}; did you mean {next(iter(advice.settings))}?{got}"
-        return f"{wrong}; {'use ' * bool(advice.settings)}{described(advice)}"
-    names = [
-        aliased(STAGES[command], option) if command in STAGES else option for option in command_named(command).options
-    ]
-    known = [*names, *command_named(command).options]
-    if example := next((option for option in known if option.startswith(f"{key}.")), None):
-        return f"is a section; set one of its options, e.g. {example}=...{got}"
+    got = "" if value is None else f" (got {value})"
+    known = options_of(command)
+    if (entry := re.match(r"([\w.]+?)(\.\d+\b|\[\d+\])", name)) and entry[1] in known:
+        return f"{wrong}; set all of {entry[1]}, since only a list on the command line takes an index"
+    if hint := find(command, key):
+        return f"{wrong}; {_described(command, key, hint)}{f' (see {OTHER_TOOLS})' if hint.is_known else got}"
+    if example := next((option for option in known if option.startswith(f"{name}.")), None):
+        return f"is a section; set one of its options, e.g. {key}{example.removeprefix(name)}=...{got}"
     if 0 < len(stages := stages_with(key)) <= MAX_STAGES:
-        return f"{wrong}; it belongs to {listed(stages)}{got}"
-    section = key.partition(".")[0]
-    if command in STAGES and any(option.startswith(f"{section}.") for option in known):
-        return f"{wrong}; see `rlhf {command} --help {section}`{got}"
+        return f"{wrong}; it belongs to {', '.join(f'`rlhf {stage}`' for stage in stages)}{got}"
+    if command in STAGES and any(option.startswith(f"{name.partition('.')[0]}.") for option in known):
+        return f"{wrong}; see `rlhf {command} --help {key.partition('.')[0]}`{got}"
     return f"{wrong}; see `rlhf {command} {'--help-all' if command in STAGES else '--help'}`{got}"
 
 
-def misplaced_value(command: str, key: str, given: Mapping[str, str | None]) -> str:
-    """The end of the message about a value that `key` rejects but that another option takes; otherwise "".
+def is_flag(word: str) -> bool:
+    return word.startswith("-") and not re.match(r"-\.?\d", word)
 
-    What TRL calls the loss type of GRPO, such as dapo, is ppo.loss_average here.
-    """
-    if canonical(STAGES[command], key) != "ppo.loss" or key not in given:
-        return ""
-    advice = advise(command, "loss_type", {"loss_type": given[key]})
-    if advice is None or not advice.complete_settings:
-        return ""
-    return f"; for {given[key]}, use {described(spelled(command, advice, given))}"
+
+def unknown_flags(command: str, words: list[str]) -> list[Problem]:
+    """Return the problems with the flags among these words, without their values, which may be secrets."""
+    problems = [Problem("", f"`rlhf {command}` takes options as key=value, not as flags; see {OTHER_TOOLS}")]
+    for flag in dict.fromkeys(word.partition("=")[0] for word in words if is_flag(word)):
+        key = flag.lstrip("-").replace("-", "_")
+        own = [ours for name, ours in OWN_FLAGS.items() if command in STAGES and (key == name or is_typo(key, name))]
+        is_group = command in STAGES and key in default_choices(STAGES[command])
+        hint = Hint(tuple(own)) if own else find(command, flag) or (Hint((key,)) if is_group else None)
+        problems.append(Problem(flag, _described(command, key, hint) if hint else "no known equivalent"))
+    return problems
 
 
 def unknown_choice(command: str, group: str, choice: str) -> str | None:
@@ -99,20 +76,17 @@ def unknown_choice(command: str, group: str, choice: str) -> str | None:
     if choice in allowed:
         return None
     is_misspelled = any(is_typo(choice, name) for name in allowed) and not any(map(str.isdigit, choice))
-    advice = None if is_misspelled else advise(command, group, {group: choice})
-    if advice is None or (advice.settings.keys() == {group} and not advice.complete_settings and "." not in choice):
+    hint = None if is_misspelled else find(command, group)
+    if hint is None or not (hint.is_known and hint.options):
         return wrong_choice(stage, group, choice)
-    instead = f"{'use ' * bool(advice.settings)}{described(spelled(command, advice, ()))}"
-    return f"has no option {choice!r}; {instead}. {group}= selects a preset: {', '.join(allowed)}"
+    return f"has no option {choice!r}; allowed: {', '.join(allowed)}; or set {hint.options[0]}"
 
 
-def positional(command: str, word: str) -> Advice | None:
-    """What an argument without a key stands for, if its form shows that."""
+def key_for(command: str, word: str) -> str | None:
+    """Return the key that an argument lacks, if its form shows that."""
     suffix = PurePath(word).suffix.lower()
     if suffix in (".yaml", ".yml") or word in [recipe.name for recipe in recipes(STAGES[command])]:
-        return Advice({"conf": word})
-    if suffix in DATA_SUFFIXES:
-        return advise(command, "data", {"data": word})
-    if "/" in word and command not in ("score", "annotate"):
-        return advise(command, "model", {"model": word})
-    return None
+        return "conf"
+    is_model = "/" in word and command not in ("score", "annotate")
+    hint = find(command, "data") if suffix in DATA_SUFFIXES else find(command, "model") if is_model else None
+    return hint.options[0] if hint else None
