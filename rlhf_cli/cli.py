@@ -41,7 +41,7 @@ USAGE = {
 }
 HELP_FLAGS = {"--help", "-h"}
 HELP_ALL_FLAGS = {"--help-all", "--help_all"}
-# Modules with a `main(words) -> exit code` that parses its own arguments, including --help.
+# Modules with a `main(words) -> exit code`. One with a HELP takes no flags but its FLAGS; the others use argparse.
 TOOLS = {
     "browse": "rlhf_cli.commands.browse.command",
     "status": "rlhf_cli.commands.status",
@@ -50,7 +50,7 @@ TOOLS = {
     "init": "rlhf_cli.commands.init",
     "download": "rlhf_cli.commands.download.command",
     "install-vllm": "rlhf_cli.commands.install_vllm",
-    "check-gpu": "rlhf_cli.commands.gpu_check",
+    "check-gpu": "rlhf_cli.commands.gpu_check.command",
 }
 
 
@@ -161,8 +161,15 @@ def _run(command: str, words: list[str]) -> int:
 def _tool(command: str, words: list[str]) -> int:
     if command not in ("browse", "clean", "download", "status") and not HELP_FLAGS & {*words}:
         require_linux()
+    module = importlib.import_module(TOOLS[command])
+    if hasattr(module, "HELP"):
+        if HELP_FLAGS & {*words}:
+            print_help(module.HELP)
+            return EXIT_DONE
+        if flags := [word for word in words if word.startswith("-") and word not in getattr(module, "FLAGS", ())]:
+            raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf {command} --help"))
     try:
-        return int(importlib.import_module(TOOLS[command]).main(words))
+        return int(module.main(words))
     except SystemExit as stop:  # argparse, after --help or a wrong flag
         return int(stop.code or 0)
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.common.bundled import QUICKSTART_DATA, quickstart_dir
 from rlhf_cli.common.files import write_text
-from rlhf_cli.common.wrapping import print_help
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message, require_local
 from rlhf_cli.launch import job
@@ -40,11 +39,6 @@ examples:
 
 def main(words: list[str]) -> int:
     """Run or resume every stage, stopping at the first that fails. Returns the exit code."""
-    if {"--help", "-h"} & {*words}:
-        print_help(HELP)
-        return EXIT_DONE
-    if flags := [word for word in words if word.startswith("-")]:
-        raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf quickstart --help"))
     named = [word.removeprefix("run_dir=") for word in words if word.startswith("run_dir=")]
     overrides = [word for word in words if not word.startswith("run_dir=")]
     runs = os.path.expanduser((named[-1] if named else os.environ.get("RUNS")) or DEFAULT_RUNS)

@@ -18,8 +18,8 @@ from rlhf_cli.commands.report.chain import ChainBox, Lineage
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import RunRecord, by_start, find_runs
 from rlhf_cli.common.notices import WARNING, Notice, affecting_result, notify, stored_notices
-from rlhf_cli.common.wrapping import aligned, print_help, print_wrapped, terminal_width, text_width
-from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
+from rlhf_cli.common.wrapping import aligned, print_wrapped, terminal_width, text_width
+from rlhf_cli.errors import EXIT_DONE, message
 from rlhf_cli.options.schema.stages.info import REWARD
 from rlhf_cli.reporting.tables import short_names
 from rlhf_cli.store.layout import REPLACED
@@ -37,6 +37,7 @@ minutes on another.
 
 A run is outdated if a model, data or code that it read has changed since, or comes from an outdated run. Repeat its
 command with resume=redo to run it again, or with resume=keep to accept it."""
+FLAGS = ("--json",)
 COLUMNS = ("run", "stage", "state", "result", "parents", "size")
 EXPENDABLE = ("parents", "size", "stage")  # omitted in this order until the table fits the terminal
 ELLIPSIS = "..."
@@ -131,13 +132,8 @@ def _duration(seconds: float) -> str:
 
 
 def main(arguments: list[str]) -> int:
-    """Print the table. Raises ConfigError for a flag, and DataError for a directory without runs."""
-    if {"--help", "-h"} & {*arguments}:
-        print_help(HELP)
-        return EXIT_DONE
-    places = [argument for argument in arguments if argument != "--json"]
-    if flags := [place for place in places if place.startswith("-")]:
-        raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf status --help"))
+    """Print the table. Raises DataError for a directory without runs."""
+    places = [argument for argument in arguments if argument not in FLAGS]
     paths = by_start(find_runs([Path(place).expanduser() for place in places or ["runs"]]))
     if "--json" in arguments:
         print(json.dumps([status.as_json() for status in _statuses_of(paths, short_names(paths))], indent=2))

@@ -58,7 +58,7 @@ def test_a_reader_that_leaves_is_no_error() -> None:
             ],
         ),
         ("stf", 2, ["did you mean sft?"]),
-        ("sft --lr=3", 2, ["--lr: optim.lr=3"]),
+        ("sft --lr=3", 2, ["--lr: did you mean optim.lr?"]),
         ("sft --cfg all", 2, ["--cfg job"]),
         ("sft conf=shakespeare_bp", 2, ["did you mean shakespeare_bpe? shipped: ", "hh_rlhf_llama_7b"]),
         ("sft conf=no.yaml", 2, ["conf: no such file: no.yaml"]),

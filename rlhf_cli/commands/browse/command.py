@@ -18,7 +18,7 @@ from rlhf_cli.commands.browse.server import Server
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING
 from rlhf_cli.commands.report.runs import find_runs, read_runs
 from rlhf_cli.common.messages import tell
-from rlhf_cli.common.wrapping import print_help, print_wrapped
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import EXIT_DONE, ConfigError, DataError, Problem, message
 from rlhf_cli.reporting.serving import read_keys
 
@@ -44,9 +44,6 @@ exit codes: 0 stopped with Ctrl-C, 2 invalid arguments or a run without response
 
 def main(words: list[str]) -> int:
     """Serve the page until Ctrl-C."""
-    if {"--help", "-h"} & {*words}:
-        print_help(HELP)
-        return EXIT_DONE
     run_dir, port = _read_arguments(words)
     if not _has_responses(run_dir):
         _require_rl_run(run_dir)
@@ -66,8 +63,6 @@ def main(words: list[str]) -> int:
 
 
 def _read_arguments(words: list[str]) -> tuple[Path, int | None]:
-    if flags := [word for word in words if word.startswith("-")]:
-        raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; {USAGE}"))
     places = [word for word in words if not word.startswith("port=")]  # the names of a sweep's runs have a = too
     if len(places) != 1:
         raise ConfigError(Problem("", f"give one run directory, got {' '.join(places) or 'none'}; {USAGE}"))

@@ -1,3 +1,1 @@
 """`rlhf check-gpu`: short runs of random models on this node, which measure its speed and check its results."""
-
-from rlhf_cli.commands.gpu_check.command import main as main

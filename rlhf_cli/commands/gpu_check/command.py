@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from rlhf_cli.commands.gpu_check.sizes import SIZES, largest_size
 from rlhf_cli.common.files import write_text
 from rlhf_cli.common.messages import tell
-from rlhf_cli.common.wrapping import print_help
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, install_hint, message, require_local
 from rlhf_cli.node.gpus import visible_gpus
@@ -43,6 +42,7 @@ ZeRO-3, images, DPO, KTO, distillation, shared prompts, tools and ppo.lag. The e
 models are deleted afterwards; size=8b needs 120 GB of disk space meanwhile.
 The exit code is 1 if a run or a check fails, or if a run finds that a fast path or its generation engine is wrong.
 Attach report.txt to a bug report."""
+FLAGS = ("--quick",)
 # The folders of a run that hold weights.
 WEIGHTS = ("model", "critic", "best_policy", "last_policy", "last_sound_policy", "checkpoints")
 
@@ -59,9 +59,6 @@ class Arguments(NamedTuple):
 
 def main(words: list[str]) -> int:
     """Run every case, also after one has failed, and print the report. Returns the exit code."""
-    if {"--help", "-h"} & {*words}:
-        print_help(HELP)
-        return EXIT_DONE
     arguments = _parse(words)
     composed = compose_stage("sft", arguments.overrides)
     if composed.problems:
@@ -150,14 +147,10 @@ def _parse(words: list[str]) -> Arguments:
     own = {"size": "auto", "cases": "", "run_dir": time.strftime("runs/gpu_check/%Y%m%d_%H%M%S")}
     overrides = []
     for word in words:
-        if word == "--quick":
-            continue
         key, _, value = word.partition("=")
-        if word.startswith("-"):
-            raise ConfigError(Problem("", f"unknown flag {word!r}; see rlhf check-gpu --help"))
         if key in own:
             own[key] = value
-        else:
+        elif word not in FLAGS:
             overrides.append(word)
     if own["size"] not in ("auto", *SIZES):
         raise ConfigError(Problem("size", f"got {own['size']!r}; allowed: auto, {', '.join(SIZES)}"))
