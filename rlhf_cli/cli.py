@@ -6,7 +6,7 @@ import errno
 import importlib
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from rlhf_cli.config.hints.messages import is_flag, unknown_flags, unknown_optio
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError, message
 from rlhf_cli.node.system import require_linux
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
-from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.options import collect, nested
 from rlhf_cli.reporting.next_commands import without_next_commands
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {
@@ -306,35 +306,18 @@ def _chat_key(key: str) -> str:
     return key
 
 
-def _chat_options(words: list[str]) -> dict[str, object]:
+def _chat_options(given: Mapping[str, str]) -> dict[str, object]:
     """The values stay text, except for mappings, tools and a list of images, which are read as YAML."""
-    examples = {"chat_template_kwargs": "enable_thinking=false", "processor_kwargs": "do_image_splitting=false"}
     options: dict[str, object] = {}
-    mappings: dict[str, dict[str, object]] = {section: {} for section in examples}
-    environment: dict[str, object] = {}
-    for key, text in (word.split("=", 1) for word in words):
-        key = _chat_key(key)
-        section, _, name = key.partition(".")
+    for written, text in given.items():
+        key = _chat_key(written)
+        options[key] = text
         if key == "image" and not text.startswith("["):
             options[key] = [text]
-            continue
-        if section not in mappings and key != "image" and not key.startswith("environment."):
-            options[key] = text
-            continue
-        try:
-            value = yaml.safe_load(text)
-        except yaml.YAMLError:
-            value = text
-        if key == "image":
-            options[key] = value
-            continue
-        if section == "environment":
-            environment[name] = value
-            continue
-        if not (name or isinstance(value, dict)):
-            raise ConfigError(Problem(key, f"got {text!r}; give one argument as {key}.{examples[section]}"))
-        mappings[section] |= {name: value} if name else value
-    return {"environment": environment} | options | mappings
+        elif key.partition(".")[0] in ("image", "chat_template_kwargs", "processor_kwargs", "environment"):
+            with suppress(yaml.YAMLError):
+                options[key] = yaml.safe_load(text)
+    return nested(ChatConfig, options)
 
 
 def _chat(words: list[str]) -> int:
@@ -345,7 +328,7 @@ def _chat(words: list[str]) -> int:
     given = dict(word.partition("=")[::2] for word in words if word not in places)
     sections = {key.partition(".")[0] for key in known_keys(ChatConfig)}
     unknown = [key for key in given if _chat_key(key).partition(".")[0] not in sections]
-    options = _chat_options([f"{key}={value}" for key, value in given.items() if key not in unknown])
+    options = _chat_options({key: value for key, value in given.items() if key not in unknown})
     config, unfit, unmet = collect(ChatConfig, options)
     problems = [Problem(key, unknown_option("chat", key, given[key])) for key in unknown]
     problems += [*unfit, *unmet, *check_chat(config, places)]

@@ -26,6 +26,7 @@ from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import item_class, names_data, split_function, takes_function
 from rlhf_cli.runs.directory import default_run_dir
 from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.runs.variables import strings
 
 # Sets an option to a function in a file, given the file and the function's name.
 Setter = Callable[[str, str], None]
@@ -173,7 +174,7 @@ class Inputs:
         """The file of functions that the run in the run directory uses, if there is one."""
         if not StoredRun.open(self.run_dir).has_progress:
             return None
-        named = set(_texts(StoredRun.open(self.run_dir).config))
+        named = set(strings(StoredRun.open(self.run_dir).config).values())
         named |= {function.file for function in map(split_function, named) if function}
         return next((file for file in self.folder.glob("functions-*.py") if str(file) in named), None)
 
@@ -203,14 +204,6 @@ def _set_option(section: Any, option: str, file: str, name: str) -> None:
 
 def _set_entry(entry: dict[str, Any], option: str, file: str, name: str) -> None:
     entry.update({"path": file, option: name})
-
-
-def _texts(values: Any) -> Iterator[str]:
-    if isinstance(values, str):
-        yield values
-    elif isinstance(values, dict | list):
-        for value in values.values() if isinstance(values, dict) else values:
-            yield from _texts(value)
 
 
 def _digest(text: str) -> str:

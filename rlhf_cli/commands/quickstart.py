@@ -14,6 +14,7 @@ from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message, require_lo
 from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.reporting.next_commands import without_next_commands
+from rlhf_cli.training.run.commands import as_value
 
 DEFAULT_RUNS = "runs/quickstart"
 TRAINING_STAGES = ("sft", "rm", "ppo", "raft")
@@ -73,9 +74,9 @@ def commands(runs: str, overrides: list[str]) -> list[list[str]]:
         return [stage, *arguments, f"run_dir={runs}/{name}", *_stage_overrides(stage), *shared]
 
     from_sft = ("conf=quickstart", f"model.path={runs}/sft")
-    reward = f"reward.sources=[{{path: {_quoted(runs, 'rm_merged')}}}]"
+    reward = f"reward.sources=[{{path: {as_value(f'{runs}/rm_merged')}}}]"
     # The reward model has held out the last rows. Earlier releases scored the first ones, so their result is replaced.
-    held_out_pairs = (f"data.path={QUICKSTART_DATA}/pairs.jsonl", "data.split='[-200:]'", "resume=redo")
+    held_out_pairs = (f"data.path={QUICKSTART_DATA}/pairs.jsonl", 'data.split="[-200:]"', "resume=redo")
     return [
         command("sft", "sft", "conf=quickstart"),
         command("rm", "rm", *from_sft),
@@ -90,20 +91,16 @@ def commands(runs: str, overrides: list[str]) -> list[list[str]]:
 def evaluation_overrides(runs: str, policies: list[str], data: Path = QUICKSTART_DATA) -> list[str]:
     """Return the arguments of `rlhf evaluate` that compare policies in `runs` on the held-out prompts."""
     # The function that labeled the pairs. No stage trains on it.
-    truth = f"{{type: function, path: {_quoted(data, 'generate.py')}, function: true_scores, name: true_preference}}"
-    reward_model = f"{{path: {_quoted(runs, 'rm_merged')}, name: reward_model, weight: 0}}"
+    labeler = as_value(f"{data}/generate.py")
+    truth = f"{{type: function, path: {labeler}, function: true_scores, name: true_preference}}"
+    reward_model = f"{{path: {as_value(f'{runs}/rm_merged')}, name: reward_model, weight: 0}}"
     return [
-        f"evaluate.policies=[{', '.join(_quoted(runs, name) for name in policies)}]",
+        f"evaluate.policies=[{', '.join(as_value(f'{runs}/{name}') for name in policies)}]",
         f"data.path={data}/prompts_held_out.jsonl",
         "evaluate.samples_per_prompt=4",
         "generation.max_new_tokens=32",
         f"reward.sources=[{truth}, {reward_model}]",
     ]
-
-
-def _quoted(directory: str | Path, name: str) -> str:
-    """Return a path as a string in Hydra's override grammar."""
-    return "'" + f"{directory}/{name}".replace("'", "\\'") + "'"
 
 
 def _variable(stage: str) -> str:
@@ -139,6 +136,4 @@ def _copy_data() -> None:
 
 
 def _show(words: list[str]) -> None:
-    # Double quotes where they suffice: shlex.quote makes a word with single quotes in it unreadable.
-    shown = [f'"{word}"' if "'" in word and not set(word) & set('"$`\\!') else shlex.quote(word) for word in words]
-    print(message(f"$ rlhf {' '.join(shown)}"), flush=True)
+    print(message(f"$ rlhf {shlex.join(words)}"), flush=True)

@@ -63,14 +63,14 @@ class Outcome(NamedTuple):
     is_reused: bool = False
 
 
-def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
+def run(stage: str, words: list[str]) -> Outcome:
     """Run a stage to its end.
 
-    words: the command line after the stage. run_dir: overrides the config's (sweeps).
+    words: the command line after the stage.
     Raises ConfigError when the request is wrong; nothing was started then.
     """
-    composed = compose_stage(stage, words, run_dir)
-    outcome = run_composed(composed, run_dir)
+    composed = compose_stage(stage, words)
+    outcome = run_composed(composed)
     timed_dir = outcome.run_dir if has_timed_run_dir(composed) else None
     if not StoredRun.open(outcome.run_dir).failure:
         tell_how_to_resume(stage, words, resuming_overrides(composed, timed_dir), outcome.exit_code)

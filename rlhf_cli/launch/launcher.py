@@ -24,17 +24,19 @@ from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from rlhf_cli.common import notices
 from rlhf_cli.common.children import WARNING_SIGNALS
 from rlhf_cli.common.messages import tell
 from rlhf_cli.distributed import process
 from rlhf_cli.distributed.process import FailureReport, ProcessExit
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem
 from rlhf_cli.launch.agent import NodeJob
-from rlhf_cli.launch.late_failure import report_late_failure
 from rlhf_cli.launch.layout import Layout, layout, slurm_cpus, slurm_gpus
 from rlhf_cli.launch.signals import handling_signals, reported_signal
 from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR
 from rlhf_cli.options.schema import LaunchConfig
+from rlhf_cli.runs.manifest import notice_handler
+from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX, unnamed_checkpoints
 from rlhf_cli.store.manifest import has_result
 
 POLL_SECONDS = 0.05
@@ -143,11 +145,22 @@ def run_job(run_dir: Path, launch: LaunchConfig | None, module: str = "rlhf_cli.
     has_joined = all(ended.exit_code != EXIT_BAD_REQUEST for ended in lost_agents)
     if result.failure and has_joined and has_result(run_dir):
         if plan.node == 0:
-            report_late_failure(run_dir, result.failure, show)
+            _report_late_failure(run_dir, result.failure, show)
         return JobResult(EXIT_DONE, signals=signals)
     if result.failure:
         show(f"error: {result.failure}")
     return result._replace(signals=signals)
+
+
+def _report_late_failure(run_dir: Path, failure: str, show: Callable[[str], None]) -> None:
+    """Delete a partly written checkpoint, and warn. The ranks' closing lines are lost, so their warnings are shown."""
+    for path in {*(run_dir / CHECKPOINTS).glob(f"{PARTIAL_PREFIX}step_*")} - {*unnamed_checkpoints(run_dir)}:
+        shutil.rmtree(path, ignore_errors=True)
+    handler = notice_handler(run_dir, show)
+    for notice in notices.affecting_result(handler.notices):
+        show(notice.recap)
+    text = f"{run_dir} is complete and its results are saved, but a later, optional step failed: {failure}"
+    handler.emit(notices.Notice("write_failed", 0, text, "after completion"))
 
 
 # --- agents

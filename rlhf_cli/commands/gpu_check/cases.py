@@ -11,6 +11,7 @@ from rlhf_cli.commands.gpu_check.checks import Check, has_gradients
 from rlhf_cli.commands.gpu_check.inputs import LONG_PROMPT, LONG_ROW, PACKED_DOCUMENTS, SHORT_RESPONSE
 from rlhf_cli.commands.gpu_check.sizes import SIZES, Size
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.training.run.commands import as_value
 
 COMMON = ["data.template=none", "optim.lr=1e-4", "logging.tensorboard=false", "launch.launcher=local"]
 COMMON.append("resume=keep")  # a run that fails with its result is still checked, and the report repeats the reason
@@ -301,5 +302,4 @@ def _grpo(folder: Path, model: str, data: str, prompt_length: int, response_leng
 
 
 def quoted(path: Path) -> str:
-    """A path as a string in Hydra's override grammar."""
-    return "'" + str(path).replace("'", "\\'") + "'"
+    return as_value(str(path))
