@@ -45,6 +45,7 @@ grpo reward=math -> reward.sources
 grpo actor_rollout_ref.rollout.n=8 -> grpo.samples_per_prompt
 grpo actor_rollout_ref.model.path=X -> model.path
 grpo actor_rollout_ref.actor.optim.lr=1e-6 -> optim.lr
+grpo algorithm.kl_ctrl.kl_coef=0.1 -> grpo.kl_coef
 grpo trainer.total_training_steps=9 -> grpo.num_iterations
 ppo grpo.kl_coef=0.1 -> ppo.kl_coef
 ppo optim.beta=0.9 -> did you mean optim.betas?
@@ -117,6 +118,7 @@ def test_a_hint_names_the_option_that_was_meant(case):
     "command",
     [
         "sft train.shuffle=true",
+        "grpo data.shuffle=false",
         "sft name=x",
         "sft beta=0.1",
         "sft optim.momentum=0.9",

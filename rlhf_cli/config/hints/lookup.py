@@ -102,8 +102,8 @@ def _available(command: str, option: str) -> str | None:
     """Return an option or group as this command has it; `chat` has its options without their section."""
     if command not in STAGES:
         return _leaf(option) if _leaf(option) in options_of(command) else None
-    is_group = option in ("conf", "deepspeed") and option in ("conf", *default_choices(STAGES[command]))
-    return option if is_group or option in options_of(command) else None
+    is_group = option == "deepspeed" and option in default_choices(STAGES[command])
+    return option if option == "conf" or is_group or option in options_of(command) else None
 
 
 def _ending_in(command: str, name: str, key: str) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ import re
 from pathlib import PurePath
 
 from rlhf_cli.config.hints.lookup import Hint, find, is_typo, options_of, stages_with
-from rlhf_cli.config.recipes import default_choices, options, recipes, wrong_choice
+from rlhf_cli.config.recipes import options, recipes, wrong_choice
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import STAGES
@@ -63,9 +63,10 @@ def unknown_flags(command: str, words: list[str]) -> list[Problem]:
     for flag in dict.fromkeys(word.partition("=")[0] for word in words if is_flag(word)):
         key = flag.lstrip("-").replace("-", "_")
         own = [ours for name, ours in OWN_FLAGS.items() if command in STAGES and (key == name or is_typo(key, name))]
-        is_group = command in STAGES and key in default_choices(STAGES[command])
-        hint = Hint(tuple(own)) if own else find(command, flag) or (Hint((key,)) if is_group else None)
-        problems.append(Problem(flag, _described(command, key, hint) if hint else "no known equivalent"))
+        hint = Hint(tuple(own)) if own else find(command, flag)
+        if key in options_of(command):
+            hint = Hint(note=f"write {key}=VALUE")
+        problems.append(Problem(flag, _described(command, key, hint) if hint else "unknown option"))
     return problems
 
 
@@ -77,7 +78,7 @@ def unknown_choice(command: str, group: str, choice: str) -> str | None:
         return None
     is_misspelled = any(is_typo(choice, name) for name in allowed) and not any(map(str.isdigit, choice))
     hint = None if is_misspelled else find(command, group)
-    if hint is None or not (hint.is_known and hint.options):
+    if hint is None or not hint.is_known or hint.options in ((), (group,)):
         return wrong_choice(stage, group, choice)
     return f"has no option {choice!r}; allowed: {', '.join(allowed)}; or set {hint.options[0]}"
 

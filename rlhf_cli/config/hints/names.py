@@ -21,7 +21,7 @@ _KL = "beta kl_coef init_kl_coef kl_beta kl_coeff kl"
 
 # Our options and config groups, with the names that mean the same. A stage takes the first entry that it has.
 SAME = {
-    "conf": "config recipe config_name config_file config_path cn",
+    "conf": "conf config recipe config_name config_file config_path cn",
     "run_dir": "output_dir output out out_dir outdir output_path save_path save_dir export_dir hydra.run.dir"
     " default_local_dir",
     "merge.base": "base base_model base_model_name_or_path model_name_or_path",
@@ -50,7 +50,7 @@ SAME = {
     "optim.warmup_ratio": "lr_warmup_ratio lr_warmup_steps_ratio",
     "optim.schedule": "lr_scheduler lr_schedule scheduler",
     "optim.max_grad_norm": "max_norm grad_clip gradient_clipping clip_grad_norm grad_norm",
-    "deepspeed": "zero_stage zero deepspeed_stage accelerate_config fsdp fsdp_config",
+    "deepspeed": "deepspeed zero_stage zero deepspeed_stage accelerate_config fsdp fsdp_config",
     "data.path": "data dataset datasets dataset_name dataset_path data_path data_file data_files data_name train_file"
     " train_files train_data train_dataset train_path input input_file prompt_data prompts_file data.eval_path",
     "data.split": "dataset_train_split train_split",
@@ -73,7 +73,7 @@ SAME = {
     " max_answer_seq_len generation.max_length",
     "generation.temperature": "temp",
     "generation.stop": "stop_strings stop_sequences",
-    "generation.engine": "use_vllm vllm infer_backend generation",
+    "generation.engine": "use_vllm vllm infer_backend generation generation.name",
     "generation.vllm.memory": "vllm_gpu_memory_utilization gpu_memory_utilization",
     "generation.vllm.tensor_parallel": "vllm_tensor_parallel_size tensor_parallel_size tensor_model_parallel_size",
     "ppo.rollout_batch_size": "train.global_batch_size",
@@ -83,7 +83,7 @@ SAME = {
     "generation.batch_size": f"{_BATCH} micro_batch_size local_rollout_forward_batch_size micro_rollout_batch_size",
     "reward.batch_size": f"{_BATCH} micro_batch_size",
     "reward.sources": f"{_REWARD_MODEL} {_MODEL} reward rewards reward_type reward_funcs reward_func reward_function"
-    " reward_fn reward_weights",
+    " reward_fn reward_weights custom_reward_function.path reward_model.model.path",
     "train.max_steps": f"{_ITERATIONS} steps num_steps train_steps num_train_steps max_train_steps ppo.num_iterations",
     "ppo.num_iterations": _ITERATIONS,
     "raft.num_iterations": f"{_ITERATIONS} num_raft_iteration",
@@ -110,7 +110,8 @@ SAME = {
     "kto.beta": f"{_KL} pref_beta",
     "kto.desirable_weight": "kto_chosen_weight",
     "kto.undesirable_weight": "kto_rejected_weight",
-    "ppo.kl_coef": _KL,
+    "ppo.kl_coef": f"{_KL} ppo.kl_ctrl.kl_coef",
+    "ppo.kl_estimator": "kl_loss_type",
     "raft.kl_coef": _KL,
     "ppo.ref": f"{_REFERENCE} teacher_model_name_or_path",
     "raft.ref": _REFERENCE,
@@ -132,7 +133,7 @@ SAME = {
     "ppo.ratio": "importance_sampling_level",
     "raft.top_fraction": "top_reward_percentage",
     "raft.strategy": "collection_strategy",
-    "export.push_to_hub": "hub_model_id export_hub_model_id repo_id",
+    "export.push_to_hub": "push_to_hub hub_model_id export_hub_model_id repo_id",
     "export.quantization": "outtype quant quantize model.quantization",
     "system": "system_prompt system_message default_system default_system_message",
     "reward": _REWARD_MODEL,
@@ -142,7 +143,7 @@ SAME = {
 # them. Their errors name no option, and docs/reference/other-tools.md explains each.
 DIFFERENT = {
     "": "per_device_train_batch_size gradient_accumulation_steps val_size dataset_probs lr_scheduler_type warmup_steps"
-    " finetuning_type mask_history",
+    " lr_warmup_steps finetuning_type mask_history",
     "ppo grpo raft distill": "batch_size rollout.batch_size train_batch_size rollout_batch_size ppo_mini_batch_size"
     " generation_batch_size steps_per_generation max_steps save_steps eval_steps total_episodes num_episodes max_epochs"
     " max_length max_tool_calling_iterations",
@@ -169,6 +170,9 @@ ABSENT = {
     " group_by_length use_weighting ld_alpha f_divergence_type metric_for_best_model entropy_coeff load_in_8bit"
     " load_best_model_at_end greater_is_better auto_find_batch_size truncation_mode shuffle_dataset eos_token pad_token"
     " vllm_server_base_url vllm_server_host vllm_server_port",
+    "the optimizer is always AdamW": "optim optimizer",
+    "append it to data.path, as in NAME:CONFIG": "dataset_config dataset_config_name",
+    "`rlhf export` uploads a finished run": "push_to_hub hub_model_id",
     "the same command resumes a run": "resume_from_checkpoint load_checkpoint",
     "a run evaluates if it has held-out rows": "eval_strategy evaluation_strategy do_eval",
     "each tracker has a switch, such as logging.wandb": "report_to",
@@ -193,5 +197,5 @@ VAGUE = "name type enabled json train dropout action window coef"
 # Last parts of keys that say too little to identify an option in another section.
 GENERIC = (
     f"{VAGUE} path mode format url model prompt timeout python memory reference quantization batch_size max_length"
-    " max_tokens clip ratio loss revision num_prompts system system_prompt system_message"
+    " max_tokens clip ratio loss revision num_prompts shuffle system system_prompt system_message"
 )
