@@ -130,6 +130,7 @@ SAME = {
     "ppo.critic_lr": "critic_learning_rate critic.optim.lr",
     "ppo.advantage": "advantage_estimator adv_estimator",
     "ppo.group_std": "scale_rewards norm_adv_by_std_in_grpo",
+    "ppo.lag": "max_staleness",
     "ppo.ratio": "importance_sampling_level",
     "raft.top_fraction": "top_reward_percentage",
     "raft.strategy": "collection_strategy",
