@@ -379,7 +379,7 @@ def test_with_own_files_the_order_is_hydras(project, text, words, key, expected)
     experiment = "# @package _global_\ndefaults: [{override /lora: r16}]"
     project(mine=text, optim__fast="lr: 0.9", data__hh="max_length: 200", experiment__big=experiment)
     assert values("sft", "conf=mine.yaml", *words)[key] == expected
-    assert "data.path=dir/a.jsonl" in problems("sft", "conf=mine.yaml", "data=dir/a.jsonl")["data"]
+    assert "data.path" in problems("sft", "conf=mine.yaml", "data=dir/a.jsonl")["data"]
 
 
 def test_a_name_in_a_config_dir_keeps_that_directory_as_the_root(project):

@@ -53,7 +53,7 @@ def test_a_reader_that_leaves_is_no_error() -> None:
                 "4 problems",
                 "nowhere/a=b does not exist",
                 "integer >= 0",
-                "use top_p=1",
+                "did you mean top_p?",
                 "label: is only used with reward",
             ],
         ),
