@@ -52,7 +52,7 @@ def test_the_built_in_choices_are_still_offered():
     (misspelled,) = problems("dpo", "dpo.loss=hinge")
     assert "sigmoid, ipo, simpo, orpo or FILE.py:FUNCTION" in misspelled
     (misplaced,) = problems("grpo", "grpo.loss=dr_grpo")
-    assert "grpo.loss_average=length" in misplaced
+    assert "clip or FILE.py:FUNCTION" in misplaced
 
 
 def test_the_upper_clipping_range_needs_the_built_in_loss(tmp_path):

@@ -148,9 +148,9 @@ DIFFERENT = {
     "ppo grpo raft distill": "batch_size rollout.batch_size train_batch_size rollout_batch_size ppo_mini_batch_size"
     " generation_batch_size steps_per_generation max_steps save_steps eval_steps total_episodes num_episodes max_epochs"
     " max_length max_tool_calling_iterations",
-    "ppo grpo": "num_iterations loss_type loss_agg_mode mask_truncated_completions missing_eos_penalty kl_loss_coef"
+    "ppo grpo": "loss_type loss_agg_mode mask_truncated_completions missing_eos_penalty kl_loss_coef"
     " use_kl_loss use_kl_in_reward vllm_importance_sampling_mode rollout_is_threshold rollout_rs_threshold",
-    "grpo": "beta epsilon clip_ratio eps_clip",
+    "grpo": "num_iterations beta epsilon clip_ratio eps_clip",
     "raft": "num_generations",
     "distill": "beta lmbda",
 }
