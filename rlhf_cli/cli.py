@@ -6,7 +6,7 @@ import errno
 import importlib
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -19,12 +19,11 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import naming_stages
 from rlhf_cli.common.wrapping import print_help
 from rlhf_cli.config.hints.commands import unknown_command
-from rlhf_cli.config.hints.flags import explain, is_flag
-from rlhf_cli.config.hints.messages import unknown_option
-from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, ConfigError, Problem, RlhfError, message
+from rlhf_cli.config.hints.messages import is_flag, unknown_flags, unknown_option
+from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError, message
 from rlhf_cli.node.system import require_linux
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
-from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.options import collect, nested
 from rlhf_cli.reporting.next_commands import without_next_commands
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {
@@ -42,7 +41,7 @@ USAGE = {
 }
 HELP_FLAGS = {"--help", "-h"}
 HELP_ALL_FLAGS = {"--help-all", "--help_all"}
-# Modules with a `main(words) -> exit code` that parses its own arguments, including --help.
+# Modules with a `main(words) -> exit code`. One with a HELP takes no flags but its FLAGS; the others use argparse.
 TOOLS = {
     "browse": "rlhf_cli.commands.browse.command",
     "status": "rlhf_cli.commands.status",
@@ -51,7 +50,7 @@ TOOLS = {
     "init": "rlhf_cli.commands.init",
     "download": "rlhf_cli.commands.download.command",
     "install-vllm": "rlhf_cli.commands.install_vllm",
-    "check-gpu": "rlhf_cli.commands.gpu_check",
+    "check-gpu": "rlhf_cli.commands.gpu_check.command",
 }
 
 
@@ -153,7 +152,7 @@ def _run(command: str, words: list[str]) -> int:
     if command not in USAGE:
         raise ConfigError(Problem("", unknown_command(command, [*STAGES, *USAGE, *TOOLS, "chain"])))
     if command == "chat" and any(map(is_flag, words)):
-        return _reject_flags(command, words, [])
+        raise ConfigError(unknown_flags(command, words))
     if flags := [word for word in words if word.startswith("-")]:
         raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; {USAGE[command]}"))
     return _report(words) if command == "report" else _chat(words)
@@ -162,8 +161,15 @@ def _run(command: str, words: list[str]) -> int:
 def _tool(command: str, words: list[str]) -> int:
     if command not in ("browse", "clean", "download", "status") and not HELP_FLAGS & {*words}:
         require_linux()
+    module = importlib.import_module(TOOLS[command])
+    if hasattr(module, "HELP"):
+        if HELP_FLAGS & {*words}:
+            print_help(module.HELP)
+            return EXIT_DONE
+        if flags := [word for word in words if word.startswith("-") and word not in getattr(module, "FLAGS", ())]:
+            raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf {command} --help"))
     try:
-        return int(importlib.import_module(TOOLS[command]).main(words))
+        return int(module.main(words))
     except SystemExit as stop:  # argparse, after --help or a wrong flag
         return int(stop.code or 0)
 
@@ -192,11 +198,9 @@ def _chain(words: list[str]) -> int:
 
 def _stage(stage: str, words: list[str], chain: Sequence[str] = ()) -> int:
     flags, overrides = _split_flags(words)
-    directories = [word for word in overrides if word.startswith("--config-dir=")]
-    others = [word for word in overrides if word not in directories]
+    others = [word for word in overrides if not word.startswith("--config-dir=")]
     if any(map(is_flag, others)):
-        known_flags = ["--cfg=job" if flag == "--cfg" else flag for flag in sorted(flags)]
-        return _reject_flags(stage, others, [*known_flags, *directories])
+        raise ConfigError(unknown_flags(stage, others))
     # The slow imports (Hydra, 0.15 s) come only where they are needed.
     from rlhf_cli.config.request import owners_in
 
@@ -235,12 +239,6 @@ def _run_or_preview(stage: str, flags: set[str], overrides: list[str], chain: Se
     if "--multirun" in flags:
         return sweep.preview_sweep(stage, overrides, preview) if preview else sweep.run_sweep(stage, overrides)
     return preview(stage, overrides) if preview else job.run(stage, overrides).exit_code
-
-
-def _reject_flags(command: str, words: list[str], known_flags: list[str]) -> int:
-    for line in explain(command, words, known_flags):  # each a message, whose length has a limit
-        tell(line)
-    return EXIT_BAD_REQUEST
 
 
 def _split_flags(words: list[str]) -> tuple[set[str], list[str]]:
@@ -308,35 +306,18 @@ def _chat_key(key: str) -> str:
     return key
 
 
-def _chat_options(words: list[str]) -> dict[str, object]:
+def _chat_options(given: Mapping[str, str]) -> dict[str, object]:
     """The values stay text, except for mappings, tools and a list of images, which are read as YAML."""
-    examples = {"chat_template_kwargs": "enable_thinking=false", "processor_kwargs": "do_image_splitting=false"}
     options: dict[str, object] = {}
-    mappings: dict[str, dict[str, object]] = {section: {} for section in examples}
-    environment: dict[str, object] = {}
-    for key, text in (word.split("=", 1) for word in words):
-        key = _chat_key(key)
-        section, _, name = key.partition(".")
+    for written, text in given.items():
+        key = _chat_key(written)
+        options[key] = text
         if key == "image" and not text.startswith("["):
             options[key] = [text]
-            continue
-        if section not in mappings and key != "image" and not key.startswith("environment."):
-            options[key] = text
-            continue
-        try:
-            value = yaml.safe_load(text)
-        except yaml.YAMLError:
-            value = text
-        if key == "image":
-            options[key] = value
-            continue
-        if section == "environment":
-            environment[name] = value
-            continue
-        if not (name or isinstance(value, dict)):
-            raise ConfigError(Problem(key, f"got {text!r}; give one argument as {key}.{examples[section]}"))
-        mappings[section] |= {name: value} if name else value
-    return {"environment": environment} | options | mappings
+        elif key.partition(".")[0] in ("image", "chat_template_kwargs", "processor_kwargs", "environment"):
+            with suppress(yaml.YAMLError):
+                options[key] = yaml.safe_load(text)
+    return nested(ChatConfig, options)
 
 
 def _chat(words: list[str]) -> int:
@@ -344,12 +325,12 @@ def _chat(words: list[str]) -> int:
 
     # Names of a sweep's runs have a = too.
     places = [word for word in words if "=" not in word or "/" in word.partition("=")[0] or Path(word).exists()]
-    given: dict[str, str | None] = dict(word.partition("=")[::2] for word in words if word not in places)
+    given = dict(word.partition("=")[::2] for word in words if word not in places)
     sections = {key.partition(".")[0] for key in known_keys(ChatConfig)}
     unknown = [key for key in given if _chat_key(key).partition(".")[0] not in sections]
-    options = _chat_options([f"{key}={value}" for key, value in given.items() if key not in unknown])
+    options = _chat_options({key: value for key, value in given.items() if key not in unknown})
     config, unfit, unmet = collect(ChatConfig, options)
-    problems = [Problem(key, unknown_option("chat", key, given)) for key in unknown]
+    problems = [Problem(key, unknown_option("chat", key, given[key])) for key in unknown]
     problems += [*unfit, *unmet, *check_chat(config, places)]
     if not places:
         problems.insert(0, Problem("", f"no policy given; {USAGE['chat']}"))
