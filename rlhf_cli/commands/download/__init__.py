@@ -1,1 +1,1 @@
-"""`rlhf download`. Standard library only: data/download.sh runs it before anything is installed."""
+"""`rlhf download`."""

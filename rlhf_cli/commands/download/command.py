@@ -23,11 +23,11 @@ from rlhf_cli.commands.download.transfer import (
     RequestError,
     address_of,
     fetch,
-    file_sha256,
-    is_full,
     locked,
 )
-from rlhf_cli.common.wrapping import print_wrapped, terminal_width, wrap
+from rlhf_cli.common.files import digest_file, directory_aside, write_json
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import ConfigError, require_local
 
 HERE = Path(__file__).resolve().parent
@@ -187,10 +187,9 @@ def _provide_all(wanted: list[DataSet], root: Path, patience: Patience) -> int:
             print_wrapped(f"error: {entry.name}: {error}", sys.stderr)
             code = max(code, error.exit_code)
         except OSError as error:
-            what = "no space left" if is_full(error) else str(error.strerror or error)
+            problem = f"{error.filename or root}: {error.strerror or error}"
             print_wrapped(
-                f"error: {entry.name}: {error.filename or root}: {what}; try another directory with --to",
-                sys.stderr,
+                f"error: {entry.name}: {problem}; correct that, or try another directory with --to", sys.stderr
             )
             code = 1
     return code
@@ -198,14 +197,14 @@ def _provide_all(wanted: list[DataSet], root: Path, patience: Patience) -> int:
 
 def _provide(entry: DataSet, root: Path, patience: Patience) -> None:
     target, store = root / entry.name, root / STORE
-    with locked(root / LOCKS / f"{entry.name}.lock", _say):
+    with locked(root / LOCKS / f"{entry.name}.lock"):
         if _is_whole(entry, target):
             print(f"{target}: already there")
             return
-        _say(f"{entry.name}: {entry.about} ({entry.licence})")
+        tell(f"{entry.name}: {entry.about} ({entry.licence})")
         addresses = {original: address_of(original.url, dict(os.environ)) for original in entry.originals}
         _check_space(entry, root)
-        fetched = {o: fetch(o, address, store, patience, _say) for o, address in addresses.items()}
+        fetched = {o: fetch(o, address, store, patience) for o, address in addresses.items()}
         for output in _make(entry, fetched, target):
             kind = "lines" if output.name.endswith(".txt") else "rows"
             left_out = "".join(f", {number:,} skipped: {why}" for why, number in output.left_out.items())
@@ -231,7 +230,7 @@ def _is_whole(entry: DataSet, target: Path) -> bool:
             f"{target} exists, but was not downloaded by rlhf; move it, or choose another directory with --to"
         ) from error
     files = {str(file.relative_to(target)) for file in target.rglob("*") if file.is_file()} - {RECEIPT}
-    changed = [name for name, sha256 in made.items() if name not in files or file_sha256(target / name) != sha256]
+    changed = [name for name, sha256 in made.items() if name not in files or digest_file(target / name) != sha256]
     current = {original.name: original.sha256 or sources.get(original.name) for original in entry.originals}
     if not changed and sources == current and converter == [entry.converter, entry.version]:
         return True
@@ -257,21 +256,10 @@ def _check_space(entry: DataSet, root: Path) -> None:
 
 def _make(entry: DataSet, fetched: dict[Original, Fetched], target: Path) -> list[Written]:
     """Convert beside the final place, and move there what is complete."""
-    making, old = (target.with_name(f".{entry.name}.{word}") for word in ("making", "old"))
-    for leftover in (making, old):  # of a process that was killed; this one holds the lock
-        shutil.rmtree(leftover, ignore_errors=True)
-    making.mkdir(parents=True)
-    try:
-        sources = {role: [fetched[original].path for original in originals] for role, originals in entry.files.items()}
+    sources = {role: [fetched[original].path for original in originals] for role, originals in entry.files.items()}
+    with directory_aside(target) as making:
         written = CONVERTERS[entry.converter][0](sources, making)
-        receipt = _receipt(entry, fetched, making, written)
-        (making / RECEIPT).write_text(json.dumps(receipt, indent=2) + "\n", encoding="utf-8")
-        if target.exists():
-            target.rename(old)
-        making.rename(target)
-        shutil.rmtree(old, ignore_errors=True)
-    finally:
-        shutil.rmtree(making, ignore_errors=True)
+        write_json(making / RECEIPT, _receipt(entry, fetched, making, written))
     return written
 
 
@@ -288,17 +276,8 @@ def _receipt(entry: DataSet, fetched: dict[Original, Fetched], folder: Path, wri
                 "rows": output.rows,
                 "left_out": output.left_out,
                 "bytes": (folder / output.name).stat().st_size,
-                "sha256": file_sha256(folder / output.name),
+                "sha256": digest_file(folder / output.name),
             }
             for output in written
         },
     }
-
-
-def _say(line: str) -> None:
-    # a terminal may show an unfinished line of progress
-    print(
-        ("\r\x1b[K" if sys.stderr.isatty() else "") + wrap(line, terminal_width(sys.stderr)),
-        file=sys.stderr,
-        flush=True,
-    )

@@ -1,4 +1,4 @@
-"""Originals -> the files that the stages read. Standard library only; each converter writes below one directory.
+"""Originals -> the files that the stages read. Each converter writes below one directory.
 
 Training files lie in a directory of their own with the held-out ones below it (rm/train.jsonl, rm/eval/eval.jsonl), so
 that `data.path=data/hh_rlhf/rm` reads no held-out row and `data.eval_path=data/hh_rlhf/rm/eval` reads nothing else.
@@ -49,7 +49,7 @@ def copy(sources: Sources, target: Path) -> list[Written]:
     for name, (path,) in sources.items():
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(path, target / name)
-        if name.endswith(".parquet"):  # counting its rows would need pyarrow
+        if name.endswith(".parquet"):  # it has no lines
             written.append(Written(name, None, {}))
             continue
         with path.open("rb") as handle:

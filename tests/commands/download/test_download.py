@@ -50,8 +50,8 @@ class Place(http.server.ThreadingHTTPServer):
     """A directory `root` for the data, a catalogue with a data set of two files, `plays`, and a server that has them.
 
     files: what it has, by path; asked: path and first byte of each request. faults: what to do wrong, one for each
-    request for the plays: "busy", "no ranges", "slow", "hang" after 40,000 bytes, or a number of bytes after which the
-    connection is cut.
+    request for the plays: "busy", "moved", "no ranges", "other range", "slow", "hang" after 40,000 bytes, or so many
+    bytes before the connection is cut.
     """
 
     def __init__(self, folder: Path):
@@ -78,13 +78,14 @@ class Place(http.server.ThreadingHTTPServer):
         }  # fmt: skip
         self.catalogue.write_text(json.dumps({"originals": originals, "data_sets": {"plays": entry}}), encoding="utf-8")
 
-    def call(self, *words: str, code: int = 0, **variables: str) -> tuple[str, str]:
+    def call(self, *words: str, code: int = 0, offline: bool = False) -> tuple[str, str]:
         """What the command writes to its two streams, when it ends with that exit code."""
         out, err = io.StringIO(), io.StringIO()
         with (
             contextlib.redirect_stdout(out),
             contextlib.redirect_stderr(err),
-            mock.patch.dict(os.environ, {"RLHF_MIRROR": self.address, "HF_HUB_OFFLINE": "0"} | variables),
+            mock.patch.dict(os.environ, {"RLHF_MIRROR": self.address, "no_proxy": "*"}),
+            mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", offline),
         ):
             assert command.main([*self.options, *words]) == code, err.getvalue()
         return out.getvalue(), err.getvalue()
@@ -110,7 +111,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         content = self.server.files.get(self.path)
         if content is None or fault == "busy":
             return self.send_error(503 if content else 404)
-        start = 0 if fault == "no ranges" else start
+        if fault == "moved":
+            self.send_response(302)
+            self.send_header("Location", self.path)
+            return self.end_headers()
+        start = 0 if fault == "no ranges" else start // 2 if fault == "other range" else start
         status = 416 if start >= len(content) else 206 if start else 200
         self.send_response(status)
         if start:
@@ -189,7 +194,7 @@ def changes_upstream(place: Place) -> None:
         (str, "play", 2, "error: unknown dataset play; available: plays"),
         (lambda p: setattr(p, "address", "mirror.example"), "plays", 2, "RLHF_MIRROR: 'mirror.example' is not a URL"),
         (lambda p: setattr(p, "address", "http://127.0.0.1:1"), "plays --wait 0.01 --retries 1", 1,
-         "no connection: [Errno 111] Connection refused, 2 times in a row"),
+         "[Errno 111] Connection refused, 2 times in a row"),
         (own_directory, "plays", 1, "was not downloaded by rlhf"),
         (lambda p: p.files.clear(), "plays", 1, "/a/plays.txt returned 404"),
         (lambda p: p.files.update({"/a/plays.txt": WRONG}), "plays", 1,
@@ -218,10 +223,12 @@ def test_refusals(place: Place, change: Any, words: str, code: int, message: str
     ("faults", "part", "starts", "message"),
     [
         ([30_000, "busy", 30_000], b"", [0, 30_000, 30_000, 60_000], "503 Service Unavailable; tr"),
-        ([30_000, "no ranges"], b"", [0, 30_000], "cut after 30,000 of"),
+        ([30_000, "no ranges"], b"", [0, 30_000], "trying again"),
+        ([30_000, "other range"], b"", [0, 30_000, 0], "cannot continue"),
+        ([30_000, "moved"], b"", [0, 30_000, 30_000], "trying again"),
         # what an earlier call left: a wrong beginning, too much
         ([], b"x" * 5000, [5000, 0], "wrong checksum after resuming"),
-        ([], TEXT + b"x", [len(TEXT) + 1, 0], "longer than the file"),
+        ([], TEXT + b"x", [len(TEXT) + 1, 0], "cannot continue"),
     ],
 )
 def test_a_download_goes_on_after_a_fault(
@@ -252,15 +259,14 @@ def test_no_partial_download_is_mentioned_if_nothing_came(place: Place, fault: A
     assert "partial" not in place.call("plays", "--retries", "0", code=1)[1]
 
 
-@pytest.mark.parametrize("value", ["1", "true"])
-def test_offline_no_file_of_the_hub_is_requested(place: Place, value: str) -> None:
+def test_offline_no_file_of_the_hub_is_requested(place: Place) -> None:
     place.catalogue.write_text(place.catalogue.read_text().replace("upstream.example/a/plays", f"{HUB}/a/plays"))
-    told = place.call("plays", code=2, HF_HUB_OFFLINE=value)[1]
+    told = place.call("plays", code=2, offline=True)[1]
     assert "HF_HUB_OFFLINE" in told
     assert str(place.originals / "plays.txt") in told
     assert place.asked == []
     (place.originals / "plays.txt").write_bytes(TEXT)
-    place.call("plays", HF_HUB_OFFLINE=value)
+    place.call("plays", offline=True)
     assert place.asked == [("/a/labels.jsonl", 0)], "it is not on the Hub"
 
 
@@ -285,7 +291,7 @@ def test_addresses(place: Place) -> None:
 def test_space_that_ends_on_the_way(place: Place) -> None:
     limit = lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (40_000, 40_000))
     process = place.start(preexec_fn=limit)
-    assert "plays.txt.part: no space left" in process.communicate(timeout=60)[1]
+    assert "File too large" in process.communicate(timeout=60)[1]
     assert process.returncode == 1
     assert not place.plays.exists()
     assert (place.originals / "plays.txt.part").read_bytes() == TEXT[:40_000]
