@@ -224,7 +224,7 @@ def test_hidden_rows_are_read_with_a_warning(tmp_path):
 
 def test_a_markdown_fence_around_a_table_is_named(tmp_path):
     rows, _ = read(write(tmp_path / "a.csv", "```csv\ntext,label\nBad,0\n```\n"))
-    assert "a.csv:4: wrong number of fields: this line is a Markdown code fence" in str(rows[-1])
+    assert "a.csv:4: wrong number of fields: got 1 (['```'])" in str(rows[-1])
 
 
 def test_one_of_several_sheets_must_be_named(tmp_path):

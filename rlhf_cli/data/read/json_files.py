@@ -18,19 +18,7 @@ from rlhf_cli.data.read.json_shapes import (
     table_layout,
     table_values,
 )
-from rlhf_cli.data.read.streams import (
-    FENCE,
-    FENCE_ADVICE,
-    MEGABYTE,
-    NOT_UTF8,
-    ReadOptions,
-    Rows,
-    bounded_lines,
-    check_encoding,
-    encoding_problem,
-    file_type,
-    open_text,
-)
+from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, bounded_lines, file_type, open_text
 from rlhf_cli.data.rows import Row, RowError
 from rlhf_cli.errors import DataError
 
@@ -62,12 +50,12 @@ class JsonLine(NamedTuple):
     line: int
 
     def decode(self) -> Row | RowError:
-        if FENCE.fullmatch(self.text):
-            return RowError(self.source, "not valid JSON", FENCE_ADVICE)
         try:
             return _as_row(DECODER.decode(self.text), self.source, self.line)
         except INVALID_JSON as error:
-            return RowError(self.source, "not valid JSON", f"{error} (each line must hold one row)")
+            return RowError(
+                self.source, "not valid JSON", f"{error}; each line must hold one row, got {self.text!r:.40}"
+            )
 
 
 LazyRow = Row | RowError | JsonLine
@@ -83,11 +71,7 @@ def read_json(file: Path, options: ReadOptions) -> Iterator[LazyRow]:
         return
     with open_text(file) as handle:
         scanner = Scanner(handle, file, options)
-        if not scanner.peek():
-            raise DataError(f"{file}: is empty")
-        if scanner.peek() == "[" and _is_one_conversation(file, options):
-            yield from _read_objects(scanner)
-        elif scanner.peek() == "[":
+        if scanner.peek() == "[" and not _is_one_conversation(file, options):
             yield from _read_instances(scanner, None)
         elif (outline := _outline(file, options)) is not None:
             yield from _read_object(scanner, outline, options)
@@ -125,8 +109,6 @@ def _read_lines(file: Path, options: ReadOptions) -> Iterator[LazyRow]:
             where = f"{file}:{number}"
             if line is None:
                 yield options.too_large(where)
-            elif problem := encoding_problem(line):
-                yield RowError(where, NOT_UTF8, problem[1])
             elif text := line.strip(PADDING):
                 yield JsonLine(text, where, number)
 
@@ -265,9 +247,8 @@ class Scanner:
             yield key
 
     def invalid(self, reason: str) -> DataError:
-        if self._buffer.startswith("```", self._position):
-            reason = FENCE_ADVICE
-        return DataError(f"{self.file}:{self.line}: not valid JSON: {reason}")
+        found = self._buffer[self._position : self._position + 20]
+        return DataError(f"{self.file}:{self.line}: not valid JSON: {reason} (at {found!r})")
 
     def _entries(self, opening: str, closing: str) -> Iterator[None]:
         self._expect(opening)
@@ -278,8 +259,8 @@ class Scanner:
         self._expect(closing)
 
     def _expect(self, mark: str) -> None:
-        if (found := self.peek()) != mark:
-            raise self.invalid(f"expected {mark!r}, got {repr(found) if found else 'the end of the file'}")
+        if self.peek() != mark:
+            raise self.invalid(f"expected {mark!r}" if self.peek() else "its end is missing")
         self._position += 1
 
     def _check_size(self, end: int) -> None:
@@ -297,5 +278,4 @@ class Scanner:
         if block:
             self._buffer = pending + block
             self._position = 0
-            check_encoding(self._buffer, self.file, self.line)
         return bool(block)

@@ -606,7 +606,11 @@ def _checked(rows: Iterator[LazyRow], name: str) -> Iterator[LazyRow]:
         for row in rows:
             yield row
             last = row.source
-    except (OSError, EOFError, zlib.error, UnicodeError) as error:
+    except UnicodeDecodeError as error:
+        found = error.object[max(0, error.start - 20) : error.end + 20]
+        advice = "save it as UTF-8 text (Excel: CSV UTF-8), or convert it: iconv -f ITS_ENCODING -t UTF-8"
+        raise DataError(f"{name}: not {error.encoding.upper()} at {found!r}; {advice}") from error
+    except (OSError, EOFError, zlib.error) as error:
         raise DataError(f"{name}: cannot be read{last and f' after {last}'}: {error}") from error
     if not last:
         raise DataError(f"{name}: has no rows")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import io
+import json
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,18 +17,6 @@ from rlhf_cli.errors import DataError
 
 MEGABYTE = 1 << 20
 DOCUMENT_ROWS = 32  # a file that is held in memory whole may be as large as this many rows of the maximum size
-# UTF-32 comes first: its little-endian mark begins with that of UTF-16.
-BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-INVALID_BYTE = re.compile("[\udc80-\udcff]")  # what errors="surrogateescape" makes of a byte that is not UTF-8
-TOO_LARGE = "row too large"
-NOT_UTF8 = "not UTF-8"
-FENCE = re.compile(r"```\w*")
-FENCE_ADVICE = "this line is a Markdown code fence; remove the ``` lines around the data"
 
 Rows = Iterator[Row | RowError]
 
@@ -59,7 +47,7 @@ class ReadOptions:
 
     def too_large(self, where: str) -> RowError:
         limit = f"data.max_row_mb={self.max_row_size / MEGABYTE:g}"
-        return RowError(where, TOO_LARGE, f"it exceeds {limit} (raise the limit if the row is intended)")
+        return RowError(where, "row too large", f"it exceeds {limit} (raise the limit if the row is intended)")
 
     def check_whole_file(self, file: Path, size: int) -> None:
         """Raise DataError if a file that cannot be streamed has too many characters."""
@@ -77,33 +65,10 @@ def file_type(file: Path) -> str:
 
 
 def open_text(file: Path, newline: str | None = None) -> TextIO:
-    """Open a file, gzipped or not, as UTF-8 or in the encoding that its byte order mark names.
-
-    Invalid bytes do not raise, so that the reader can name their line: see `encoding_problem`.
-    """
+    """Open a file, gzipped or not, as UTF-8 or in the encoding that its byte order mark names."""
     opener: Callable[..., Any] = gzip.open if file.name.lower().endswith(".gz") else open
     handle = opener(file, "rb")
-    start = handle.read(4)
-    handle.seek(0)
-    encoding = next((name for mark, name in BYTE_ORDER_MARKS.items() if start.startswith(mark)), "utf-8-sig")
-    return io.TextIOWrapper(handle, encoding, errors="surrogateescape", newline=newline)
-
-
-def encoding_problem(text: str) -> tuple[int, str] | None:
-    """Return the position of the first byte that was not UTF-8 and advice about it, or None if there is none."""
-    found = None if text.isascii() else INVALID_BYTE.search(text)
-    if found is None:
-        return None
-    advice = "save the file as UTF-8 (Excel: CSV UTF-8), or convert it: iconv -f ITS_ENCODING -t UTF-8"
-    return found.start(), f"byte 0x{ord(found[0]) & 0xFF:02x}; {advice}"
-
-
-def check_encoding(text: str, file: Path, first_line: int) -> None:
-    """Raise DataError, with the line, if a part of a file was not UTF-8."""
-    if problem := encoding_problem(text):
-        position, advice = problem
-        line = first_line + text.count("\n", 0, position)
-        raise DataError(f"{file}:{line}: {NOT_UTF8}: {advice}")
+    return io.TextIOWrapper(handle, json.detect_encoding(handle.peek(4)), newline=newline)
 
 
 def bounded_lines(handle: TextIO, limit: int) -> Iterator[str | None]:
@@ -124,27 +89,20 @@ def count_lines(file: Path) -> int:
 
 def read_document(file: Path, options: ReadOptions) -> Rows:
     """Read a `.txt` file as one row. The row size limit applies to each of its lines."""
-    blocks = []
-    size = 0
-    number = 1
+    text = io.StringIO()
     with open_text(file, newline="") as handle:
-        while block := handle.read(min(MEGABYTE, options.max_row_size)):
-            check_encoding(block, file, number)
-            number += block.count("\n")
-            begun = len(block) - 1 - max(block.rfind("\n"), block.rfind("\r"))
-            rest = handle.readline(options.max_row_size + 1 - begun)
-            if begun + len(rest) > options.max_row_size:
+        for number, line in enumerate(bounded_lines(handle, options.max_row_size), start=1):
+            if line is None:
                 yield options.too_large(f"{file}:{number}")
                 return
-            check_encoding(rest, file, number)
-            number += rest.count("\n")
-            blocks.append(block + rest)
-            size += len(blocks[-1])
-            options.check_whole_file(file, size)
-    content = "".join(blocks)
+            text.write(line)
+            options.check_whole_file(file, text.tell())
+    content = text.getvalue()
     if not content.strip():
         raise DataError(f"{file}: is empty")
-    if options.detects_format and (extension := _disguised_type(blocks[0].splitlines()[:5], options)):
+    if options.detects_format and (
+        extension := _disguised_type(content[: options.max_row_size].splitlines()[:5], options)
+    ):
         advice = f"rename it to {extension}, or read it as one plain text with data.format=text_only"
         raise DataError(f"{file} looks like {extension} data; {advice}")
     line_end = "\r\n" if "\n" in content else "\r"

@@ -14,19 +14,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, INVISIBLE, find_header, log_title
 from rlhf_cli.data.read.padding import padding_remover
-from rlhf_cli.data.read.streams import (
-    FENCE,
-    FENCE_ADVICE,
-    MEGABYTE,
-    NOT_UTF8,
-    ReadOptions,
-    Rows,
-    bounded_lines,
-    check_encoding,
-    encoding_problem,
-    file_type,
-    open_text,
-)
+from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, bounded_lines, file_type, open_text
 from rlhf_cli.data.rows import DOCUMENTS, TOOLS, Row, RowError
 from rlhf_cli.errors import DataError
 
@@ -106,8 +94,8 @@ def table_rows(records: Iterator[Record | RowError], name: str, options: ReadOpt
             continue
         columns = header.columns
         if len(cells) < header.width or _has_content(cells[len(columns) :]):
-            detail = f"got {len(cells)}, but the header names {len(columns)} columns ({', '.join(columns)[:80]})"
-            yield RowError(where, "wrong number of fields", FENCE_ADVICE if FENCE.fullmatch(filled[0]) else detail)
+            detail = f"got {len(cells)} ({cells!r:.60}), but the header names {len(columns)} ({', '.join(columns):.80})"
+            yield RowError(where, "wrong number of fields", detail)
             continue
         if _has_content(cells[header.width :]):
             options.warn(f"{where}: a column without a name has content, which is ignored", f"unnamed in {name}")
@@ -122,8 +110,6 @@ def _read_header(records: Iterator[Record | RowError], name: str) -> _Header:
     if first is None or not _has_content(first.cells):
         raise DataError(f"{name}: is empty; the first line must name the columns")
     header = _Header(first.cells)
-    if len(header.names) == 1 and FENCE.fullmatch(header.names[0]):
-        raise DataError(f"{name}:{first.line}: {FENCE_ADVICE}")
     if len(set(header.names)) < len(header.names):
         raise DataError(f"{name}:{first.line}: column names must differ, got {', '.join(header.columns)}")
     return header
@@ -167,8 +153,6 @@ def _detect_dialect(file: Path, options: ReadOptions) -> Dialect:
             lines.append(line)
     if not lines:
         raise DataError(f"{file}: is empty; the first line must name the columns")
-    if "\0" in lines[0] or lines[0].startswith("PK\x03\x04"):
-        raise DataError(f"{file}: is not a text file; rename a workbook to .xlsx, or save the table as CSV UTF-8")
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0])  # Excel's way to name the delimiter
     if declared:
         lines[0] = "\n"
@@ -178,7 +162,6 @@ def _detect_dialect(file: Path, options: ReadOptions) -> Dialect:
     for index in _lines_inside_cells(lines, set(delimiters)):
         first_rows[index] = ["..."]  # neither empty nor a header
     start = find_header(first_rows, options)
-    check_encoding(lines[start], file, start + 1)
     log_title(first_rows, start, str(file))
     later_names = [name for name in first_rows[start][1:] if name.strip()]
     skip_spaces = bool(later_names) and all(name.startswith(" ") for name in later_names)
@@ -290,21 +273,15 @@ def _records(file: Path, dialect: Dialect, options: ReadOptions) -> Iterator[Rec
                     raise DataError(f"{where}: a quote opens here and is not closed properly; {advice}") from error
                 yield RowError(where, MISPLACED_QUOTE, advice)
             else:
-                yield _record(number, cells, pending, where, dialect)
-                if len(pending) > 1 and _swallows_rows(pending, len(cells), dialect):
+                if len(pending) > 1:  # a file converted to other line ends has them inside its cells too
+                    cells = [cell.replace(dialect.line_end, "\n") for cell in cells]
+                yield Record(number, cells)
+                if _swallows_rows(pending, len(cells), dialect):
                     last = number + len(pending) - 1
                     options.warn(f"{where}: a quote joins lines {number} to {last} into one row; is that intended?")
             number += len(pending)
             pending.clear()
             size = 0
-
-
-def _record(number: int, cells: list[str], lines: list[str], where: str, dialect: Dialect) -> Record | RowError:
-    if problem := encoding_problem("".join(lines)):
-        return RowError(where, NOT_UTF8, problem[1])
-    if len(lines) > 1:  # a file converted to other line ends has them inside its cells too
-        cells = [cell.replace(dialect.line_end, "\n") for cell in cells]
-    return Record(number, cells)
 
 
 def _swallows_rows(lines: list[str], num_cells: int, dialect: Dialect) -> bool:
