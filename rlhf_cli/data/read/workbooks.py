@@ -16,6 +16,7 @@ from xml.parsers.expat import ExpatError
 from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, find_header, log_title
 from rlhf_cli.data.read.streams import ReadOptions, Rows
 from rlhf_cli.data.read.tables import Record, table_rows
+from rlhf_cli.data.read.totals import rejecting_totals
 from rlhf_cli.data.rows import EXCEL_CELL_CHARS, Row, RowError
 from rlhf_cli.errors import DataError
 
@@ -49,7 +50,7 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
                 else:
                     yield Record(number, _padded(cells, width))
 
-        for row in table_rows(records(), name, options):
+        for row in rejecting_totals(table_rows(records(), name, options)):
             if isinstance(row, Row) and row.line in marks.hidden:
                 problem = "hidden and filtered rows, such as this one, are read too; delete them to skip them"
                 options.warn(f"{row.source}: {problem}", f"hidden in {name}")

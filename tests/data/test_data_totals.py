@@ -1,0 +1,61 @@
+"""A spreadsheet's totals row is a bad row in any language, and rows that resemble it are data."""
+
+import pytest
+
+from rlhf_cli.data.prepare.examples import parsed_rows
+from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import SourceConfig
+from tests.support.tables import write_table
+
+pytestmark = pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
+PAIRS = "prompt|chosen|rejected/Tree?|Oak|Fern/2+2?|4|5/Say hi|Hello|Go away"
+SUMS = "prompt|chosen|rejected/2+2?|4|5/3+3?|6|7/4+4?|8|9"
+PROMPTS = "prompt|level/Name a tree.|1/Say hi|2/Sing|4"
+
+
+def read(path, text, **options):
+    data = SourceConfig(path=write_table(path, [line.split("|") for line in text.split("/")]), **options)
+    return [row for _, row in parsed_rows(data, open_sources(data, data.path))]
+
+
+@pytest.mark.parametrize(
+    ("table", "totals"),
+    [
+        (PAIRS, "Total|12|9"),
+        (PAIRS, "Total||"),
+        (PAIRS, "Summe:|1.234,5|9 %"),
+        (PAIRS, "合計|3|3"),
+        (PAIRS, "कुल योग|3|"),
+        (SUMS, "Grand total|18|21"),
+        (PROMPTS, "Total|7"),
+        (PROMPTS, "Total|"),
+        ("prompt|response/Tree?|Oak/Flower?|Rose/Herb?|Mint", "Total|3"),
+        ("|prompt|response/0|Tree?|Oak/1|Flower?|Rose/2|Herb?|Mint", "Total|3|3"),
+    ],
+)
+def test_a_totals_row_is_a_bad_row(tmp_path, suffix, table, totals):
+    path = tmp_path / f"a{suffix}"
+    with pytest.raises(DataError, match=rf"a\{suffix}:5: a totals row"):
+        read(path, f"{table}/{totals}")
+    assert read(path, f"{table}/{totals}", on_bad_row="skip") == read(path, table)
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        f"{PAIRS}/6*2?|12|9",
+        f"{PAIRS}/Legs of a spider|8|6",
+        f"{PAIRS}/蜘蛛有几条腿？|8|6",
+        f"{PAIRS}/Total|The sum|A part",
+        f"{PAIRS}/Three squared|9|6/Herb?|Mint|Oak",
+        f"{SUMS}/Three squared|9|6",
+        f"{PROMPTS}/Hello|5",
+        "prompt|id/Hi|1/Hey|2/Hello|3",
+        "prompt|note/Hi|/Hey|casual/Hello|",
+        "prompt/Sum/Mean/Total",
+        "text|label/Good film|1/Bad film|0/Fine|1",
+    ],
+)
+def test_similar_rows_are_data(tmp_path, suffix, table):
+    assert len(read(tmp_path / f"a{suffix}", table)) == table.count("/")
