@@ -11,17 +11,16 @@ from typing import Any, NamedTuple
 from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.files import Stamps, stamp_files
 from rlhf_cli.common.user_code.imports import Imports
-from rlhf_cli.data.read.annotations import rewrites_of
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
-from rlhf_cli.data.read.sources import PREFERENCE_FORMATS, local_files, paths_of
+from rlhf_cli.data.read.sources import local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten, split_function
 from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.options.schema.options import InputKind, Names, item_class, known_keys
 from rlhf_cli.store.artifacts import find, model_differs
 from rlhf_cli.store.base_record import TOKENIZER_FILES
-from rlhf_cli.store.layout import MANIFEST, REWRITTEN, is_checkpoint, is_run, model_files
+from rlhf_cli.store.layout import MANIFEST, is_checkpoint, is_run, model_files
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import RERUN, read_manifest
 
@@ -40,14 +39,12 @@ class Input(NamedTuple):
         option: The option that names it, with the index if it is in a list. Unique within a run.
         kind: `base` is the base model of the adapter that the option names, and `checkpoints` those of its run.
         split: The split that is read, if it is data.
-        takes_rewrites: Of an annotation run, the raters' own responses are read. A manifest tells it by the files.
     """
 
     option: str
     kind: InputKind
     path: str
     split: str = ""
-    takes_rewrites: bool = False
 
     @property
     def place(self) -> Path:
@@ -143,8 +140,7 @@ def _inputs_of(option: str, names: Names, settings: Mapping[str, Any]) -> Iterat
             yield from _code(option, function.file)
     elif kind != "template" or str(value).endswith(TEMPLATE_EXTENSIONS):
         split = next(filter(None, map(section.get, names.splits)), "train") if kind == "data" else ""
-        is_sft_data = kind == "data" and "loss_on" in section and section["format"] not in PREFERENCE_FORMATS
-        yield from (Input(key, kind, path, split, is_sft_data) for key, path in _paths(settings, option))
+        yield from (Input(key, kind, path, split) for key, path in _paths(settings, option))
 
 
 def _paths(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, str]]:
@@ -190,9 +186,7 @@ def files_of(named: Input) -> dict[str, Path]:
             paths = list(local_files(str(place), named.split))
         except RlhfError:  # it is gone, or it is a training run, whose samples come from its model
             return model_files(model_folder(named)) if named.run_dir else {}
-        if named.takes_rewrites and (rewrites := rewrites_of(place)):
-            paths = [rewrites]
-        elif is_run(place):  # SFT may read another of its files
+        if is_run(place):  # SFT may read another of its files
             paths = list(dict.fromkeys([*paths, *map(rows_to_imitate, paths)]))
     return {f"{number}/{path.name}": path for number, path in enumerate(paths)}
 
@@ -260,7 +254,7 @@ def recorded_inputs(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Rec
     try:
         for entry in (manifest.get("made_from") or {}).get("inputs", []):
             files = {name: {**stamp, "digest": stamp["digest"]} for name, stamp in entry["files"].items()}
-            named = Input(*(entry[field] for field in STORED_FIELDS))._replace(takes_rewrites=f"0/{REWRITTEN}" in files)
+            named = Input(*(entry[field] for field in STORED_FIELDS))
             records[named.option] = RecordedInput(named, files)
     except (LookupError, TypeError, AttributeError) as error:
         raise ModelError(f"{run_dir / MANIFEST} is corrupt (its made_from: {error!r}){RERUN}") from None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from rlhf_cli.common.files import read_object
@@ -11,11 +11,29 @@ from rlhf_cli.store.judgements import has_judgements, have_judgements_changed
 from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, JUDGEMENTS, REWRITTEN
 from rlhf_cli.store.manifest import read_manifest
 
+PREFERENCE_FORMATS = ("paired", "ranked")  # with these, SFT asks for the preferred responses of a run
 
-def rewrites_of(run_dir: Path) -> Path | None:
-    """Return the file of the responses that raters wrote, which SFT reads in place of a run's comparisons."""
-    file = run_dir / REWRITTEN
-    return file if has_judgements(run_dir) and file.is_file() else None
+
+def only_rewrites(output: Path) -> Path | None:
+    """Return the file of the responses that raters wrote, if a run's output has no comparison."""
+    file = output.with_name(REWRITTEN)
+    return file if file.is_file() and not output.stat().st_size else None
+
+
+def rewrites_problems(paths: Sequence[str], format: str) -> Iterator[str]:
+    """Describe each entry of SFT's `data.path` that has rewrites and preferred responses, and names only the run."""
+    if format in PREFERENCE_FORMATS:
+        return
+    listed = [Path(path).expanduser().resolve() for path in paths]
+    for path, run_dir in zip(paths, listed, strict=True):
+        has_both = all(file.is_file() and file.stat().st_size for file in (run_dir / REWRITTEN, run_dir / COMPARISONS))
+        if has_both and has_judgements(run_dir) and run_dir / REWRITTEN not in listed:
+            rewritten = Path(path, REWRITTEN)
+            preferred = Path(path, COMPARISONS)
+            yield (
+                f"{path} has the raters' rewrites in {rewritten} and their preferred responses in {preferred}. Name"
+                f" the file to train on, or both: 'data.path=[{rewritten},{preferred}]'"
+            )
 
 
 def annotation_notes(file: Path) -> Iterator[str]:

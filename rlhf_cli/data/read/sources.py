@@ -21,7 +21,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
-from rlhf_cli.data.read.annotations import annotation_notes, rewrites_of
+from rlhf_cli.data.read.annotations import PREFERENCE_FORMATS, annotation_notes, only_rewrites
 from rlhf_cli.data.read.json_files import JsonLine, LazyRow, read_json
 from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
@@ -56,8 +56,6 @@ READERS: dict[str, Callable[[Path, ReadOptions], Iterator[LazyRow]]] = {
 ROW_COUNTERS = {".jsonl": count_lines, ".ndjson": count_lines, ".parquet": count_parquet_rows}
 MAX_WARNINGS = 10  # about the content of one source
 LFS_POINTER = b"version https://git-lfs"
-
-PREFERENCE_FORMATS = ("paired", "ranked")
 
 Position = tuple[int, int]  # the number of a source, and of a row in it
 
@@ -469,17 +467,6 @@ def _check_file(file: Path) -> None:
 
 def _file_of_run(source: Source, run_dir: Path) -> Path:
     """Return the run's output, or the file that SFT reads in its place."""
-    output = _rows_of_run(run_dir)
-    if not isinstance(source.data, TextDataConfig) or source.data.format in PREFERENCE_FORMATS:
-        return output
-    rewrites = rewrites_of(run_dir)
-    if rewrites and output.stat().st_size and str(output) not in paths_of(source.data.path):
-        source.notes.append(f"{source.path}: reading only its rewrites; add {output} for the preferred responses")
-    return rewrites or rows_to_imitate(output)
-
-
-def _rows_of_run(run_dir: Path) -> Path:
-    """Return the file of rows that a run produced."""
     manifest = read_manifest(run_dir)
     file = run_dir / str((manifest.get("output") or {}).get("path", ""))
     if not (file.is_file() and folders.is_data_file(file)):
@@ -489,7 +476,8 @@ def _rows_of_run(run_dir: Path) -> Path:
         run = f"a run of `rlhf {manifest.get('stage')}` ({manifest.get('status')})" if manifest else "an unfinished run"
         stages = "`rlhf generate`, `evaluate`, `score` and `annotate`"
         raise DataError(f"{run_dir} is {run} and has no rows; only finished runs of {stages} do")
-    return file
+    imitates = isinstance(source.data, TextDataConfig) and source.data.format not in PREFERENCE_FORMATS
+    return only_rewrites(file) or (rows_to_imitate(file) if imitates else file)
 
 
 # --- reading

@@ -9,7 +9,8 @@ pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.examples import parsed_rows
-from rlhf_cli.data.read.sources import open_source, open_sources
+from rlhf_cli.data.read.annotations import rewrites_problems
+from rlhf_cli.data.read.sources import open_sources, paths_of
 from rlhf_cli.data.rows import TextRow
 from rlhf_cli.reporting.tables import short_names
 from rlhf_cli.runs.input_files import as_entry, current_stamps, differs, record_inputs, recorded_inputs
@@ -51,6 +52,11 @@ def read(stage, *words):
     return [row for _, row in parsed_rows(data, open_sources(data, data.path))]
 
 
+def problems(*words):
+    data = reader("sft", *words).config.data
+    return list(rewrites_problems(paths_of(data.path), data.format))
+
+
 def test_short_names_stay_distinct():
     names = ["a/b", "a//b", "a/b/", "b", "/b", ".", "./", "x/a/b"]
     assert len(set(short_names(names))) == len(names)
@@ -81,37 +87,48 @@ def test_a_run_that_failed_after_its_last_judgement_finishes(raters):
     assert (read_manifest(Path("labels"))["status"], len(raters.saved), len(read("rm"))) == ("complete", 2, 2)
 
 
-def test_sft_reads_the_rewrites_and_the_summary_counts_them(raters):
+def test_sft_must_choose_between_rewrites_and_preferred_responses(raters):
     write_responses("a", "b")
     raters.annotate(*COMMAND)
     assert len(read("sft")) == 2
     assert "rewritten" not in raters.printed
+    assert not problems()
     rewrite(raters, "Mine.")
     assert "rewritten responses: 1" in raters.printed
     assert "labels/rewritten.jsonl" in raters.printed
-    assert [row.messages[-1].content for row in read("sft")] == ["Mine."]
-    assert "labels/comparisons.jsonl" in open_source(reader("sft").config.data, "labels").notes[0]
-    assert not open_source(reader("sft", "data.path=[labels,labels/comparisons.jsonl]").config.data, "labels").notes
-    assert len(read("sft", "data.path=[labels,labels/comparisons.jsonl]")) == 3
-    assert len(read("sft", "data.format=paired")) == len(read("rm")) == 2
+    (problem,) = problems()
+    both = "data.path=[labels/rewritten.jsonl,labels/comparisons.jsonl]"
+    assert both in problem
+    assert len(read("sft")) == 2, "a started run keeps its rows"
+    for words, num_rows in {
+        both: 3,
+        "data.path=[labels,labels/rewritten.jsonl]": 3,
+        "data.path=labels/rewritten.jsonl": 1,
+        "data.path=labels/comparisons.jsonl": 2,
+        "data.format=paired": 2,
+    }.items():
+        assert (problems(words), len(read("sft", words))) == ([], num_rows)
+    assert len(read("rm")) == 2
 
 
 def test_a_rewrite_without_a_prompt_is_plain_text(raters):
     write_rows(Path("responses.jsonl"), [{"text": "x"}])
     raters.annotate(*COMMAND, "annotate.mode=rate")
     rewrite(raters, "Mine.", "annotate.mode=rate")
+    assert not problems()
     (row,) = read("sft")
     assert isinstance(row, TextRow)
     assert row.text == "Mine."
 
 
-@pytest.mark.parametrize("stage", ["sft", "rm"])
-def test_another_rewrite_outdates_only_the_stages_that_read_it(raters, stage):
-    write_responses("a", "b")
-    raters.annotate(*COMMAND)
-    rewrite(raters, "Mine.")
-    manifest = {"made_from": as_entry(Path("later"), record_inputs(reader(stage).values, {}), {})}
+@pytest.mark.parametrize("has_comparisons", [True, False])
+def test_another_rewrite_outdates_only_the_runs_that_read_it(raters, has_comparisons):
+    words = [] if has_comparisons else ["annotate.mode=rate"]
+    write_responses(*"ab"[: 1 + has_comparisons])
+    raters.annotate(*COMMAND, *words)
+    rewrite(raters, "Mine.", *words)
+    manifest = {"made_from": as_entry(Path("later"), record_inputs(reader("sft").values, {}), {})}
     named, files = recorded_inputs(Path("later"), manifest)["data.path"]
     assert not differs("data", files, current_stamps(named, {}))
-    rewrite(raters, "Corrected.")
-    assert differs("data", files, current_stamps(named, {})) == (stage == "sft")
+    rewrite(raters, "Corrected.", *words)
+    assert differs("data", files, current_stamps(named, {})) != has_comparisons
