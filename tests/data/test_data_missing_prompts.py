@@ -20,7 +20,6 @@ BARE = {"chosen": "Oak", "rejected": "Fern"}
 PROMPTED = {"prompt": "Name a tree."} | BARE
 IMPLICIT = {"chosen": "The sky is blue.", "rejected": "The sky is green."}
 CHATS = {side: [say("user", "Tree?"), say("assistant", text)] for side, text in BARE.items()}
-THOUGHTS = [{"chosen": f"<think>{tree}", "rejected": "<think>Fern"} for tree in ("Oak", "Ash")]
 HH = {side: f"\n\nHuman: Tree?\n\nAssistant: {text}" for side, text in BARE.items()}
 
 
@@ -78,11 +77,13 @@ def test_a_prompt_in_an_unknown_column_is_not_skipped_over(prepare, tmp_path, ex
         {"userQuestion": "tree"},
         {"source": "The oak stands by the old mill."},
         {"meta": {"id": 1, "question": "tree"}},
+        {"topic": "trees"},
+        {"comment": "Name a tree"},
         {"dialog": [say("user", "Name a tree")]},
     ],
 )
 def test_columns_that_may_hold_the_prompt(prepare, columns):
-    with pytest.raises(DataError, match=f"the unused column '{next(iter(columns))}'"):
+    with pytest.raises(DataError, match=f"data.columns.prompt={next(iter(columns))}"):
         prepare([BARE | columns])
 
 
@@ -99,7 +100,7 @@ def test_a_prompt_in_a_column_without_a_name(prepare, tmp_path):
         ([[BARE], [HH]], {}, "a.jsonl:1"),
         ([[PROMPTED]], {"eval_rows": [IMPLICIT]}, "eval.jsonl:1"),
         ([[BARE]], {"eval_rows": [PROMPTED]}, "a.jsonl:1"),
-        ([[PROMPTED], THOUGHTS], {}, "b.jsonl:1"),
+        ([[IMPLICIT], [PROMPTED]], {}, "a.jsonl:1"),
     ],
 )
 def test_a_file_without_prompts_among_files_with_them(prepare, sources, keys, place):
@@ -115,21 +116,15 @@ def test_each_file_of_a_folder_is_checked(prepare, tmp_path):
         prepare(tmp_path / "rows")
 
 
-METADATA = {"prompt_id": "a 1", "source": "Reddit posts", "task": "trees", "chosen_model": "GPT 4", "notes": "Is it?"}
-
-
 @pytest.mark.parametrize(
     ("sources", "is_plain"),
     [
         ([[HH]], False),
         ([[CHATS]], False),
         ([[BARE]], True),
-        ([[BARE | METADATA]], True),
+        ([[BARE | {"id": 1, "notes": "", "parts": {"length": 0.5}}]], True),
         ([[BARE | {"rater": "Ann B.", "flags": ["not safe"]}]], True),  # as `rlhf annotate` writes them
-        ([[BARE | {"author": "Smith et al.", "category": "Trees, shrubs and other garden plants"}]], True),
-        ([[IMPLICIT | {"start": "The sky is"}]], True),
-        ([[IMPLICIT], [PROMPTED]], True),
-        ([[{"positive": "Good.", "negative": "Bad."}], [PROMPTED]], True),
+        ([[IMPLICIT], [{"positive": "Good.", "negative": "Bad."}]], True),
     ],
 )
 def test_data_that_never_had_prompts_is_read(prepare, sources, is_plain):
@@ -139,11 +134,6 @@ def test_data_that_never_had_prompts_is_read(prepare, sources, is_plain):
         prepare.lines.clear()
         assert [info["kept"] for info in prepare(*sources)] == [1] * len(sources)
         assert any(line.startswith("warning:") and "plain text" in line for line in prepare.lines) == is_plain
-
-
-def test_implicit_prompts_may_share_a_template(prepare):
-    rows = [{side: f"Q: {question} A: {text}" for side, text in BARE.items()} for question in ("Tree?", "Plant?")]
-    assert [info["kept"] for info in prepare([PROMPTED], rows)] == [1, 2]
 
 
 @pytest.mark.parametrize("prepare", ["sft"], indirect=True)

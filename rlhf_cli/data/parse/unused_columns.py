@@ -47,6 +47,11 @@ def may_hold_prompt(column: str, value: Any, texts: tuple[str, ...] = ()) -> boo
     return False
 
 
+def has_text(value: Any) -> bool:
+    """Whether a value has a string that is not blank, at any depth."""
+    return any(found for _, found in _strings("unknown", value))
+
+
 def _strings(kind: NameKind, value: Any) -> Iterator[tuple[NameKind, str]]:
     """Yield each string in a value, with the kind of the innermost name that is known."""
     pending = [(kind, value)]

@@ -61,7 +61,7 @@ Position = tuple[int, int]  # the number of a source, and of a row in it
 
 
 class SourceError(DataError):
-    """A path that cannot be opened. `problem` holds the option that names it and the reason.
+    """A path that cannot be used. `problem` holds the option that names it and the reason.
 
     `remedy` has the options with which the path is read whole, if there are any.
     """
@@ -307,6 +307,10 @@ def open_eval_sources(data: LearningSourceConfig) -> list[Source]:
     _warn_of_chosen_files(sources)
     _share_column_search(sources)
     return sources
+
+
+def open_all_sources(data: SourceConfig) -> list[Source]:
+    return open_sources(data, data.path) + (open_eval_sources(data) if isinstance(data, LearningSourceConfig) else [])
 
 
 def _require_split(sources: Sequence[Source], option: str, default: str | None) -> None:
@@ -662,11 +666,9 @@ def _folded(values: Mapping[str, Any]) -> set[str]:
 def _file_with(source: Source, column: str) -> tuple[str, set[str]] | None:
     """Return an entry of the data in which some file's first row has the column, and the columns of that row."""
     if column not in source.entries_with:
-        data = source.data
-        evaluation = open_eval_sources(data) if isinstance(data, LearningSourceConfig) else []
-        for other in (*open_sources(data, data.path), *evaluation):
+        for other in open_all_sources(source.data):
             firsts = (next((row.values for row in rows if isinstance(row, Row)), {}) for rows in read_files(other, {}))
-            all_values = (_with_inner_fields(values, data.columns) for values in firsts)
+            all_values = (_with_inner_fields(values, source.data.columns) for values in firsts)
             if first := next((values for values in all_values if _spelling(column, values) in values), None):
                 source.entries_with[column] = other.path, _folded(first)
                 break

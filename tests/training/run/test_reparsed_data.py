@@ -37,9 +37,9 @@ def write_data(project, stage, num_rows):
     write_rows(project.folder / "rows.jsonl", [row if stage == "sft" else row | {"rejected": "no"} for row in rows])
 
 
-def parse_otherwise(project, stage, num_rows):
+def parse_otherwise(project, stage, num_rows, write=write_data):
     """As if the run had been interrupted under a parser that got its rows from today's file."""
-    write_data(project, stage, num_rows)
+    write(project, stage, num_rows)
     (source,) = open_sources(SourceConfig(), str(project.folder / "rows.jsonl"))
     path = project.folder / stage / "data.json"
     stored = json.loads(path.read_text())
@@ -81,6 +81,21 @@ def test_a_supervised_run_beyond_its_new_end_evaluates_again(stage, project, wor
     assert "eval_loss_before" not in metrics
     assert [line["loss"] for line in read_metrics(run_dir) if line["step"] == logged["step"]] == [logged["loss"]]
     assert_has_weights(run_dir / "earlier_best_model", best)
+
+
+def test_a_started_run_keeps_pairs_whose_missing_prompt_a_new_run_rejects(project, words):
+    def write(project, stage, num_rows, text="x"):
+        rows = [{"chosen": f"yes {i}", "rejected": "no", "source": text} for i in range(num_rows)]
+        write_rows(project.folder / "rows.jsonl", rows)
+
+    write(project, "rm", 8, text="")
+    run_dir = project.run("rm", *words, "train.max_steps=1")
+    parse_otherwise(project, "rm", 8, write)
+
+    project.run("rm", *words, "train.max_steps=2")
+
+    record = json.loads((run_dir / "data.json").read_text())["datasets"]["data"]
+    assert (record["options"], record["sources"][0]["kept"]) == ({"allow_missing_prompt": True}, 8)
 
 
 def test_a_supervised_run_forgets_its_evaluations_once(project, words):
