@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import blake2b
 from itertools import chain, islice
 from pathlib import Path
@@ -23,6 +23,7 @@ from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
 from rlhf_cli.data.read.annotations import PREFERENCE_FORMATS, annotation_notes, only_rewrites
 from rlhf_cli.data.read.json_files import JsonLine, LazyRow, read_json
+from rlhf_cli.data.read.mapping import folded, mapped_rows, spelling, with_inner_fields
 from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
@@ -32,11 +33,9 @@ from rlhf_cli.data.rows import MAX_NESTING, TOOLS, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.data import (
-    WEIGHT,
     LearningSourceConfig,
     TextDataConfig,
     TokenSourceConfig,
-    TrainingSourceConfig,
 )
 from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.judgements import has_judgements
@@ -497,7 +496,11 @@ def read_files(source: Source, columns: Mapping[str, str], start: int = 0) -> It
 
     def mapped(rows: Iterator[LazyRow], name: str, folder: Path, file_name: str = "") -> Rows:
         checked = (_placed(row, folder, file_name) for row in _checked(rows, name))
-        return _mapped(checked, source, name, columns) if columns else checked
+        return (
+            mapped_rows(checked, name, columns, source.data, source.warn, partial(_file_with, source))
+            if columns
+            else checked
+        )
 
     def rows_of(file: Path) -> Rows:
         return mapped(READERS[file_type(file)](file, options), str(file), file.parent, file.name)
@@ -608,75 +611,13 @@ def _checked(rows: Iterator[LazyRow], name: str) -> Iterator[LazyRow]:
         raise DataError(f"{name}: has no rows")
 
 
-def _mapped(rows: Rows, source: Source, name: str, columns: Mapping[str, str]) -> Rows:
-    """Apply `data.columns` to one file, as far as its first row has the columns. Later rows may lack optional ones.
-
-    Raises DataError for a column that no file has, or that only later rows have.
-    """
-    missing: dict[str, str] | None = None
-    for row in rows:
-        if isinstance(row, RowError):
-            yield row
-            continue
-        values = _with_inner_fields(row.values, columns)
-        found = {ours: own for ours, theirs in columns.items() if (own := _spelling(theirs, values)) in values}
-        if missing is None:
-            if WEIGHT in found and not isinstance(source.data, TrainingSourceConfig):
-                source.warn("data.columns.weight: weights the loss only in SFT, rm, DPO and KTO; here it is a column")
-            missing = {ours: theirs for ours, theirs in columns.items() if ours not in found}
-            for ours, theirs in missing.items():
-                if (other := _file_with(source, theirs)) is None:
-                    problem = f"{row.source} has no column {theirs!r}; its columns are {', '.join(values)}"
-                    raise DataError(f"data.columns: {problem}")
-                path, names = other
-                if _may_be_misnamed(ours, _folded(values), names):
-                    source.warn(
-                        f"data.columns.{ours}={theirs} applies to {path}, but not to {name}, which lacks that column"
-                    )
-        if late := missing.keys() & found.keys():
-            raise DataError(
-                f"data.columns: {row.source} has the column {found[min(late)]!r}; add it to the first row too"
-            )
-        replaced = {*found.values(), *(ours for ours in columns if ours not in missing)}
-        others = {column: value for column, value in values.items() if column not in replaced}
-        if WEIGHT in missing and source.data.has_row_weights:
-            others[WEIGHT] = 1.0
-        yield row._replace(values=others | {ours: values[own] for ours, own in found.items()})
-
-
-def _with_inner_fields(values: dict[str, Any], columns: Mapping[str, str]) -> dict[str, Any]:
-    """Add the fields that are named like "reward_model.ground_truth" as columns."""
-    for theirs in columns.values():
-        column, _, inner = theirs.partition(".")
-        if theirs not in values and isinstance(values.get(column), dict) and inner in values[column]:
-            values = values | {theirs: values[column][inner]}
-    return values
-
-
-def _may_be_misnamed(ours: str, names: set[str], others: set[str]) -> bool:
-    """Whether a file that lacks a mapped column has the layout of one that has it, and no substitute for the column."""
-    has_substitute = ours in names and ours not in others
-    return not has_substitute and 2 * len(names & others) >= len(others)
-
-
-def _folded(values: Mapping[str, Any]) -> set[str]:
-    return {name.strip().lower() for name in values}
-
-
 def _file_with(source: Source, column: str) -> tuple[str, set[str]] | None:
     """Return an entry of the data in which some file's first row has the column, and the columns of that row."""
     if column not in source.entries_with:
         for other in open_all_sources(source.data):
             firsts = (next((row.values for row in rows if isinstance(row, Row)), {}) for rows in read_files(other, {}))
-            all_values = (_with_inner_fields(values, source.data.columns) for values in firsts)
-            if first := next((values for values in all_values if _spelling(column, values) in values), None):
-                source.entries_with[column] = other.path, _folded(first)
+            all_values = (with_inner_fields(values, source.data.columns) for values in firsts)
+            if first := next((values for values in all_values if spelling(column, values) in values), None):
+                source.entries_with[column] = other.path, folded(first)
                 break
     return source.entries_with.get(column)
-
-
-def _spelling(name: str, values: Mapping[str, Any]) -> str:
-    """Return the row's own spelling of a column name, which may differ in case and surrounding spaces."""
-    if name in values:
-        return name
-    return next((column for column in values if column.strip().lower() == name.strip().lower()), name)
