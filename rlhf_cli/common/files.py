@@ -170,10 +170,7 @@ def check_space(directory: Path, num_bytes: int, what: str) -> None:
 def digest_file(path: Path, algorithm: Callable[[], Any] = hashlib.sha256) -> str:
     """The digest of a file's bytes, as hex."""
     with path.open("rb") as file:
-        total = algorithm()
-        while block := file.read(1 << 20):
-            total.update(block)
-        return str(total.hexdigest())
+        return hashlib.file_digest(file, algorithm).hexdigest()
 
 
 def cached_digest(path: Path) -> str:

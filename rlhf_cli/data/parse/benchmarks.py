@@ -7,11 +7,10 @@ label. Each function returns a row in any other layout unchanged.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from typing import Any
 
-from rlhf_cli.data.parse.fields import as_text, find_column
-from rlhf_cli.data.parse.literals import parse_literal
+from rlhf_cli.data.parse.fields import as_text, find_column, without
+from rlhf_cli.data.parse.literals import decoded
 from rlhf_cli.data.rows import Row, RowError
 from rlhf_cli.errors import DataError
 
@@ -46,7 +45,7 @@ def from_labelled_pair(values: Values, row: Row) -> Values:
             subset = values.get("source") if benchmark == JUDGE_BENCH else _file_name(row)
             defaults = {"subset": subset} if subset else {}
             pair = {"chosen": values[better], "rejected": values[worse], BENCHMARK: benchmark}
-            return defaults | _without(values, *sides, "label") | pair
+            return defaults | without(values, *sides, "label") | pair
     return values
 
 
@@ -89,7 +88,7 @@ def from_response_lists(values: Values, row: Row) -> Values:
         _reject_conversations(chosen, rejected, values, row)
         benchmark_columns = _rm_bench_columns(chosen, rejected, values, row)
     ranking = {"responses": chosen + rejected, "ranks": [1] * len(chosen) + [2] * len(rejected)}
-    return _without(values, "chosen", "rejected") | benchmark_columns | ranking
+    return without(values, "chosen", "rejected") | benchmark_columns | ranking
 
 
 def _response_lists(values: Values, row: Row) -> tuple[list[Any], list[Any]] | None:
@@ -113,13 +112,13 @@ def _decoded_sides(values: Values, row: Row) -> list[Any]:
     sides = [values["chosen"], values["rejected"]]
     if row.storage == "plain":
         return sides
-    decoded = [_decoded(side) for side in sides]
+    lists = [found if isinstance(found := decoded(side), list) else side for side in sides]
     if "num_correct" in values:
-        return decoded
-    has_styles = all(isinstance(side, list) and len(side) == NUM_STYLES for side in decoded)
+        return lists
+    has_styles = all(isinstance(side, list) and len(side) == NUM_STYLES for side in lists)
     domain = _rm_bench_domain(values, row)
     is_rm_bench_file = domain is not None and domain["suffix"] is not None
-    return decoded if has_styles and is_rm_bench_file else sides
+    return lists if has_styles and is_rm_bench_file else sides
 
 
 def _check_num_correct(num_correct: Any, num_chosen: int, source: str) -> None:
@@ -151,18 +150,6 @@ def _rm_bench_columns(chosen: list[str], rejected: list[str], values: Values, ro
 
 def _rm_bench_domain(values: Values, row: Row) -> re.Match[str] | None:
     return RM_BENCH_DOMAIN.fullmatch(str(values.get("domain") or _file_name(row)))
-
-
-def _without(values: Values, *columns: str) -> Values:
-    return {column: value for column, value in values.items() if column not in columns}
-
-
-def _decoded(value: Any) -> Any:
-    """The list in the cell of a table, or else the cell."""
-    if isinstance(value, str) and value.lstrip().startswith("["):
-        with suppress(ValueError):
-            return parse_literal(value)
-    return value
 
 
 def _file_name(row: Row) -> str:

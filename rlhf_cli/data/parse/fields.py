@@ -64,6 +64,10 @@ def find_column(values: Mapping[str, Any], name: str) -> str | None:
     return None
 
 
+def without(values: Mapping[str, Any], *columns: str | None) -> dict[str, Any]:
+    return {column: value for column, value in values.items() if column not in columns}
+
+
 def input_column(values: Mapping[str, Any]) -> str | None:
     """The column with what a question is about: Alpaca's "input", Dolly's "context"."""
     column = find_column(values, "input")
@@ -151,8 +155,7 @@ class Fields(rows.Row):
 
     def others(self, *names: str) -> dict[str, Any]:
         """The columns that none of these fields takes."""
-        taken = {find_column(self.values, name) for name in names}
-        return {column: value for column, value in self.values.items() if column not in taken}
+        return without(self.values, *(find_column(self.values, name) for name in names))
 
     def beside(self, messages: tuple[Message, ...], *names: str) -> dict[str, Any]:
         """Return `others` for a conversation, without a system text or history that is part of `messages`."""

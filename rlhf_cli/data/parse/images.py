@@ -13,7 +13,7 @@ from typing import Any
 from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
-from rlhf_cli.data.parse.literals import parse_literal
+from rlhf_cli.data.parse.literals import decoded
 from rlhf_cli.data.parse.media_mentions import is_media_part, media_mentions
 from rlhf_cli.data.parse.messages import is_conversation
 from rlhf_cli.data.read.image_files import MISSING, ImageFiles
@@ -264,9 +264,7 @@ def _media_columns(columns: tuple[str, ...]) -> list[tuple[str, str]]:
 
 def _entries(value: Any) -> list[Any]:
     """The entries of a column that holds one value or a list, perhaps as text, without the empty ones."""
-    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
-        with suppress(ValueError):
-            value = parse_literal(value)
+    value = decoded(value)
     return [entry for entry in (value if isinstance(value, list) else [value]) if not _is_empty(entry)]
 
 

@@ -7,13 +7,13 @@ in `fields.ALIASES`, and those of single messages in `messages.py`.
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 from typing import Any
 
 from rlhf_cli.data.parse.benchmarks import BENCHMARK, from_labelled_pair, from_response_lists
 from rlhf_cli.data.parse.blocks import first_object
-from rlhf_cli.data.parse.fields import ALIASES, MESSAGE_FIELDS, find_column
+from rlhf_cli.data.parse.fields import ALIASES, MESSAGE_FIELDS, find_column, without
 from rlhf_cli.data.parse.formats import KTO_TAG, SHAPES, fitting_formats, normalize_columns
+from rlhf_cli.data.parse.literals import decoded
 from rlhf_cli.data.parse.messages import is_conversation, is_message
 from rlhf_cli.data.parse.nested_columns import with_nested_values
 from rlhf_cli.data.parse.nested_text import nested_value, role_of
@@ -78,7 +78,7 @@ def standard_row(data: SourceConfig, row: Row | RowError, file_format: str | Non
         if "text2text" in formats and file_format in (None, "text2text"):
             values = _with_messages_as_prompt(values)
     if "problem" in values and not fitting_formats(values):  # not an alias, since it is an extra column of other rows
-        others = values if isinstance(data, PromptSourceConfig) else _without(values, "problem")
+        others = values if isinstance(data, PromptSourceConfig) else without(values, "problem")
         values = {"prompt": values["problem"]} | others
     return row if values is row.values else row._replace(values=values)
 
@@ -90,40 +90,29 @@ def _keeps_names(values: Values, data: SourceConfig) -> bool:
     return "problem" in values or not CONTENT_COLUMNS.isdisjoint(values)
 
 
-def _without(values: Values, *columns: str) -> Values:
-    return {column: value for column, value in values.items() if column not in columns}
-
-
 def _from_benchmark(values: Values, row: Row, formats: Collection[str], data: SourceConfig) -> Values:
     converted = from_labelled_pair(values, row) if "paired" in formats else values
     converted = from_response_lists(converted, row) if "ranked" in formats else converted
     if converted is values or not isinstance(data, TokenSourceConfig):
         return converted
     # Other lists may be the steps of one response, which must not be trained on as separate responses.
-    return _without(converted, BENCHMARK) if BENCHMARK in converted else values
+    return without(converted, BENCHMARK) if BENCHMARK in converted else values
 
 
 def _decoded(row: Row) -> Values:
     """Decode the nested columns of a service's row if they were saved as text, as in the cells of a table."""
     values = row.values
-    request = _literal(values.get("input")) if any(chosen in values for chosen, _ in SIDES) else None
+    request = decoded(values.get("input"), nested_value) if any(chosen in values for chosen, _ in SIDES) else None
     is_openai = isinstance(values.get("input"), str) and isinstance(request, dict) and "messages" in request
     messages = values.get("messages" if "schemaVersion" in values else "contents")  # of Bedrock, or of Gemini
-    is_other = row.storage != "plain" and isinstance(messages, str) and is_conversation(_literal(messages))
+    is_other = row.storage != "plain" and isinstance(messages, str) and is_conversation(decoded(messages, nested_value))
     if not (is_openai or is_other):
         return values
-    decoded = {column: _literal(value) for column, value in values.items()}
+    found = {column: decoded(value, nested_value) for column, value in values.items()}
     for column in (side for sides in SIDES for side in sides if side in values):
-        if not is_conversation(decoded[column]):  # a response may be JSON itself
-            decoded[column] = values[column]
-    return decoded
-
-
-def _literal(value: Any) -> Any:
-    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
-        with suppress(ValueError):
-            return nested_value(value)
-    return value
+        if not is_conversation(found[column]):  # a response may be JSON itself
+            found[column] = values[column]
+    return found
 
 
 def _with_sides(values: Values, only_compares: bool) -> Values:
@@ -133,7 +122,7 @@ def _with_sides(values: Values, only_compares: bool) -> Values:
     response = find_column(values, "response")
     messages = find_column(values, "messages")
     if only_compares and messages and is_conversation(values.get("rejected_messages")):  # ms-swift
-        return _without(values, messages, "rejected_response") | {"chosen": values[messages]}
+        return without(values, messages, "rejected_response") | {"chosen": values[messages]}
     if find_column(values, "rejected"):
         return values
     has_response = response or "text" in values or (messages and _last_role(values[messages]) == "assistant")
@@ -141,12 +130,12 @@ def _with_sides(values: Values, only_compares: bool) -> Values:
         return values
     for chosen, rejected in SIDES:
         if chosen in values and rejected in values:
-            return _without(values, chosen, rejected) | {"chosen": values[chosen], "rejected": values[rejected]}
+            return without(values, chosen, rejected) | {"chosen": values[chosen], "rejected": values[rejected]}
     # ms-swift adds a rejected response to a row for SFT. Next to `accepted_response`, say, that would be a guess.
     if only_compares and [column for column in values if column.endswith("_response")] == ["rejected_response"]:
-        others = _without(values, "rejected_response") | {"rejected": values["rejected_response"]}
+        others = without(values, "rejected_response") | {"rejected": values["rejected_response"]}
         if response:
-            return _without(others, response) | {"chosen": values[response]}
+            return without(others, response) | {"chosen": values[response]}
         if messages and _last_role(values[messages]) == "assistant":
             prompt = list(values[messages])
             while _last_role(prompt) in ("assistant", "tool"):  # it replaces all that follows the last user message
@@ -165,7 +154,7 @@ def _with_messages_as_prompt(values: Values) -> Values:
     is_response = isinstance(given, str) or is_message(given) or is_conversation(given)
     if not is_response or _last_role(values[messages]) != "user":
         return values
-    return _without(values, messages) | {"prompt": values[messages]}
+    return without(values, messages) | {"prompt": values[messages]}
 
 
 def _last_role(messages: Any) -> str | None:
@@ -179,8 +168,8 @@ def _from_lone_conversation(values: Values) -> Values:
     found = [column for column, value in values.items() if is_conversation(value)]
     if len(found) != 1:
         return values
-    others = _without(values, *found)
-    unread = _without(others, TOOLS, *ALIASES["system"])
+    others = without(values, *found)
+    unread = without(others, TOOLS, *ALIASES["system"])
     if any(may_hold_prompt(column, value) for column, value in unread.items()):
         return values
     return others | {"messages": values[found[0]]}
@@ -189,7 +178,7 @@ def _from_lone_conversation(values: Values) -> Values:
 def _from_palm(values: Values) -> Values:
     """Vertex AI's layout for text models."""
     if "input_text" in values and "output_text" in values and CONTENT_COLUMNS.isdisjoint(values):
-        others = _without(values, "input_text", "output_text")
+        others = without(values, "input_text", "output_text")
         return others | {"prompt": values["input_text"], "response": values["output_text"]}
     return values
 
@@ -199,7 +188,7 @@ def _from_gemini(values: Values, row: Row) -> Values:
     contents = values.get("contents")
     if not is_conversation(contents) or find_column(values, "messages") or find_column(values, "prompt"):
         return values
-    others = _without(values, "contents", *GEMINI_SYSTEM)
+    others = without(values, "contents", *GEMINI_SYSTEM)
     for column in GEMINI_SYSTEM:
         if system := values.get(column):
             others["system"] = _joined(system.get("parts") if isinstance(system, dict) else system, column, row)
@@ -210,7 +199,7 @@ def _from_gemini(values: Values, row: Row) -> Values:
         return others | {"messages": contents}
     responses = [[{"role": "model"} | (first_object(entry, "completion") or {})] for entry in completions]
     scores = [entry.get("score") for entry in completions]
-    return _without(others, "completions") | {"prompt": contents, "responses": responses, "scores": scores}
+    return without(others, "completions") | {"prompt": contents, "responses": responses, "scores": scores}
 
 
 def _gemini_functions(tool: Any) -> list[Any]:
@@ -228,7 +217,7 @@ def _from_bedrock(values: Values, row: Row) -> Values:
     if isinstance(values.get("system"), list):
         values = values | {"system": _joined(values["system"], "system", row)}
     if (config := first_object(values, "toolConfig")) and isinstance(config.get(TOOLS), list) and not values.get(TOOLS):
-        values = _without(values, "toolConfig") | {TOOLS: [_bedrock_function(tool) for tool in config[TOOLS]]}
+        values = without(values, "toolConfig") | {TOOLS: [_bedrock_function(tool) for tool in config[TOOLS]]}
     last = messages[-1]
     if not isinstance(last, dict) or not isinstance(last.get("candidates"), list) or last.get("content") is not None:
         return values
@@ -247,7 +236,7 @@ def _bedrock_function(tool: Any) -> Any:
     spec = first_object(tool, "toolSpec") if isinstance(tool, dict) else None
     if spec is None:
         return tool
-    function = _without(spec, "inputSchema")
+    function = without(spec, "inputSchema")
     if schema := first_object(spec, "inputSchema"):
         function["parameters"] = schema.get("json", schema)
     return {"type": "function", "function": function}

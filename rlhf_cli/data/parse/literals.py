@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -35,6 +36,18 @@ def parse_literal(text: str) -> Any:
         raise ValueError("nested too deeply") from None
     if is_too_deep(value):
         raise ValueError("nested too deeply")
+    return value
+
+
+def is_bracketed(value: Any) -> bool:
+    return isinstance(value, str) and value.lstrip().startswith(("[", "{"))
+
+
+def decoded(value: Any, parse: Callable[[str], Any] = parse_literal) -> Any:
+    """Return the list or object that a string holds, and any other value unchanged."""
+    if is_bracketed(value):
+        with suppress(ValueError):
+            return parse(value)
     return value
 
 

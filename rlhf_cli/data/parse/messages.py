@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.blocks import media_kind, with_typed_parts
-from rlhf_cli.data.parse.literals import parse_literal
+from rlhf_cli.data.parse.literals import is_bracketed, parse_literal
 from rlhf_cli.data.rows import (
     DOCUMENTS,
     TEMPLATE_ARGUMENTS,
@@ -196,8 +196,7 @@ def parse_tools(value: Any, source: str) -> list[Any] | None:
 
     tools = []
     for entry in value if isinstance(value, list | tuple) else [value]:
-        is_json = isinstance(entry, str) and entry.lstrip().startswith(("[", "{"))
-        tools += from_text(entry) if is_json else [entry]
+        tools += from_text(entry) if is_bracketed(entry) else [entry]
     return tools if tools and all(isinstance(tool, dict) for tool in tools) else None
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from rlhf_cli.data.parse.fields import ALIASES, are_ranked, find_column, input_column
-from rlhf_cli.data.parse.literals import LostContent, parse_literal, without_nulls
+from rlhf_cli.data.parse.literals import LostContent, is_bracketed, parse_literal, without_nulls
 from rlhf_cli.data.parse.nested_text import are_messages, messages_in, nested_value, role_of, unreadable_list
 from rlhf_cli.data.rows import TOOLS, Row, RowError
 
@@ -23,7 +23,7 @@ def with_nested_values(row: Row, columns: Collection[str], reads_rankings: bool)
     """
     if row.storage == "plain":
         return _with_tools(row)
-    texts = {column: value for column, value in row.values.items() if _is_bracketed(value)}
+    texts = {column: value for column, value in row.values.items() if is_bracketed(value)}
     if not texts:
         return row
     texts.pop(input_column(row.values) or "", None)  # it becomes part of the question's text
@@ -33,10 +33,6 @@ def with_nested_values(row: Row, columns: Collection[str], reads_rankings: bool)
     if found and row.storage == "arrow":
         row = row._replace(storage="strings")
     return _with_tools(row._replace(values=row.values | found, decoded=tuple((c, texts[c]) for c in found)))
-
-
-def _is_bracketed(value: Any) -> bool:
-    return isinstance(value, str) and value.lstrip().startswith(("[", "{"))
 
 
 def _conversations(row: Row, texts: dict[str, str]) -> Values:

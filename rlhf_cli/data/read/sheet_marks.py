@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import IO
-from xml.parsers import expat
+from xml.etree import ElementTree
 
 from openpyxl.utils import coordinate_to_tuple
 
@@ -25,54 +25,26 @@ class SheetMarks:
 
 
 def sheet_marks(xml: IO[bytes]) -> SheetMarks:
-    """Scan the XML of a sheet. Raises expat.ExpatError."""
-    scan = _Scan()
-    parser = expat.ParserCreate(namespace_separator=" ")
-    parser.StartElementHandler = scan.start
-    parser.EndElementHandler = scan.end
-    parser.CharacterDataHandler = scan.text
-    parser.ParseFile(xml)
-    return scan.marks
+    """Scan the XML of a sheet. Raises ElementTree.ParseError.
 
-
-class _Scan:
-    """A cell is `<c r="B2" t="str"><f>formula</f><v>value</v></c>`. Without `r`, it follows the one before."""
-
-    def __init__(self) -> None:
-        self.marks = SheetMarks(set(), {})
-        self._row = 0
-        self._column = 0
-        self._tag = ""
-        self._has_formula = False
-        self._has_value = False
-        self._is_text = False
-
-    def start(self, name: str, attributes: dict[str, str]) -> None:
-        self._tag = name.rpartition(" ")[2]
-        if self._tag == "row":
-            self._row = int(float(attributes.get("r", self._row + 1)))
-            self._column = 0
-            if attributes.get("hidden") in ("1", "true"):
-                self.marks.hidden.add(self._row)
-        elif self._tag == "c":
-            self._column = coordinate_to_tuple(attributes["r"])[1] if "r" in attributes else self._column + 1
-            self._has_formula = False
-            self._has_value = False
-            self._is_text = attributes.get("t") == "str"
-        elif self._tag == "f":
-            self._has_formula = True
-        elif self._tag == "is" or (self._tag == "v" and self._is_text):  # the result may be the empty string
-            self._has_value = True
-
-    def text(self, _: str) -> None:
-        if self._tag == "v":
-            self._has_value = True
-
-    def end(self, name: str) -> None:
-        self._tag = ""
-        if name.rpartition(" ")[2] != "c":
-            return
-        if self._has_value:
-            self.marks.num_columns = max(self.marks.num_columns, self._column)
-        elif self._has_formula:
-            self.marks.unsaved.setdefault(self._row, []).append(self._column - 1)
+    A cell is `<c r="B2" t="str"><f>formula</f><v>value</v></c>`. Without `r`, it follows the one before.
+    """
+    marks = SheetMarks(set(), {})
+    number = 0
+    for _, row in ElementTree.iterparse(xml):
+        if not row.tag.endswith("}row"):
+            continue
+        number = int(float(row.get("r", number + 1)))
+        if row.get("hidden") in ("1", "true"):
+            marks.hidden.add(number)
+        column = 0
+        for cell in row:
+            column = coordinate_to_tuple(cell.attrib["r"])[1] if "r" in cell.attrib else column + 1
+            parts = {part.tag.rpartition("}")[2]: part.text for part in cell}
+            is_text = "is" in parts or ("v" in parts and cell.get("t") == "str")  # which may be the empty string
+            if is_text or parts.get("v"):
+                marks.num_columns = max(marks.num_columns, column)
+            elif "f" in parts:
+                marks.unsaved.setdefault(number, []).append(column - 1)
+        row.clear()
+    return marks

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from hashlib import blake2b
+from hashlib import blake2b, file_digest
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -251,8 +251,7 @@ def _digest(files: Iterable[Path], selection: str) -> str:
         try:
             with file.open("rb") as handle:
                 digest.update(f"{extension}:{file.stat().st_size}:".encode())
-                while block := handle.read(MEGABYTE):
-                    digest.update(block)
+                file_digest(handle, lambda: digest)
         except OSError as error:
             raise DataError(f"{file}: cannot be read: {error}") from error
     digest.update(selection.encode())
@@ -289,9 +288,7 @@ def open_sources(data: SourceConfig, path: str | list[str] | None) -> list[Sourc
         raise SourceError("data.revision", "applies to datasets on the Hub, but data.path names none")
     if data.split != "train":
         _require_split(sources, "split", "train")
-    _warn_of_chosen_files(sources)
-    _share_column_search(sources)
-    return sources
+    return _as_one_dataset(sources)
 
 
 def open_eval_sources(data: LearningSourceConfig) -> list[Source]:
@@ -303,9 +300,7 @@ def open_eval_sources(data: LearningSourceConfig) -> list[Source]:
             raise SourceError(key, f"{source.path} has no splits; name the evaluation data with data.eval_path")
     if data.eval_split not in (None, "train"):
         _require_split(sources, "eval_split", None)
-    _warn_of_chosen_files(sources)
-    _share_column_search(sources)
-    return sources
+    return _as_one_dataset(sources)
 
 
 def open_all_sources(data: SourceConfig) -> list[Source]:
@@ -323,16 +318,13 @@ def _require_split(sources: Sequence[Source], option: str, default: str | None) 
         source.notes.append(f"{source.path} has no splits, so all of it is read, not only {source.split!r}")
 
 
-def _share_column_search(sources: Sequence[Source]) -> None:
-    """The search for a mapped column opens all entries, so it must not be repeated for each."""
+def _as_one_dataset(sources: list[Source]) -> list[Source]:
+    """Report which files were chosen, and share the search for a mapped column, which opens all entries."""
     for source in sources:
         source.entries_with = sources[0].entries_with
-
-
-def _warn_of_chosen_files(sources: Iterable[Source]) -> None:
-    for source in sources:
         for text in source.notes:
             notify("unused_path", text)
+    return sources
 
 
 def with_recorded_commits(data: SourceConfig, infos: Sequence[Mapping[str, Any]]) -> SourceConfig:

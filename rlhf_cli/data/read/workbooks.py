@@ -11,7 +11,7 @@ from contextlib import closing
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from xml.parsers.expat import ExpatError
+from xml.etree.ElementTree import ParseError
 
 from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, find_header, log_title
 from rlhf_cli.data.read.streams import ReadOptions, Rows
@@ -71,7 +71,7 @@ def _marks(sheet: Any, file: Path) -> SheetMarks:
     try:
         with sheet._get_source() as xml:
             return sheet_marks(xml)
-    except (ExpatError, ValueError, zipfile.BadZipFile) as error:
+    except (ParseError, ValueError, zipfile.BadZipFile) as error:
         raise _unreadable(file, error) from error
 
 
