@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field, replace
-from functools import cached_property
-from hashlib import blake2b
+from functools import cached_property, partial
+from hashlib import blake2b, file_digest
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -21,8 +21,9 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
-from rlhf_cli.data.read.annotations import annotation_notes, rewrites_of
+from rlhf_cli.data.read.annotations import PREFERENCE_FORMATS, annotation_notes, only_rewrites
 from rlhf_cli.data.read.json_files import JsonLine, LazyRow, read_json
+from rlhf_cli.data.read.mapping import folded, mapped_rows, spelling, with_inner_fields
 from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
@@ -32,11 +33,9 @@ from rlhf_cli.data.rows import MAX_NESTING, TOOLS, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.data import (
-    WEIGHT,
     LearningSourceConfig,
     TextDataConfig,
     TokenSourceConfig,
-    TrainingSourceConfig,
 )
 from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.judgements import has_judgements
@@ -57,13 +56,11 @@ ROW_COUNTERS = {".jsonl": count_lines, ".ndjson": count_lines, ".parquet": count
 MAX_WARNINGS = 10  # about the content of one source
 LFS_POINTER = b"version https://git-lfs"
 
-PREFERENCE_FORMATS = ("paired", "ranked")
-
 Position = tuple[int, int]  # the number of a source, and of a row in it
 
 
 class SourceError(DataError):
-    """A path that cannot be opened. `problem` holds the option that names it and the reason.
+    """A path that cannot be used. `problem` holds the option that names it and the reason.
 
     `remedy` has the options with which the path is read whole, if there are any.
     """
@@ -254,8 +251,7 @@ def _digest(files: Iterable[Path], selection: str) -> str:
         try:
             with file.open("rb") as handle:
                 digest.update(f"{extension}:{file.stat().st_size}:".encode())
-                while block := handle.read(MEGABYTE):
-                    digest.update(block)
+                file_digest(handle, lambda: digest)
         except OSError as error:
             raise DataError(f"{file}: cannot be read: {error}") from error
     digest.update(selection.encode())
@@ -292,9 +288,7 @@ def open_sources(data: SourceConfig, path: str | list[str] | None) -> list[Sourc
         raise SourceError("data.revision", "applies to datasets on the Hub, but data.path names none")
     if data.split != "train":
         _require_split(sources, "split", "train")
-    _warn_of_chosen_files(sources)
-    _share_column_search(sources)
-    return sources
+    return _as_one_dataset(sources)
 
 
 def open_eval_sources(data: LearningSourceConfig) -> list[Source]:
@@ -306,9 +300,11 @@ def open_eval_sources(data: LearningSourceConfig) -> list[Source]:
             raise SourceError(key, f"{source.path} has no splits; name the evaluation data with data.eval_path")
     if data.eval_split not in (None, "train"):
         _require_split(sources, "eval_split", None)
-    _warn_of_chosen_files(sources)
-    _share_column_search(sources)
-    return sources
+    return _as_one_dataset(sources)
+
+
+def open_all_sources(data: SourceConfig) -> list[Source]:
+    return open_sources(data, data.path) + (open_eval_sources(data) if isinstance(data, LearningSourceConfig) else [])
 
 
 def _require_split(sources: Sequence[Source], option: str, default: str | None) -> None:
@@ -322,16 +318,13 @@ def _require_split(sources: Sequence[Source], option: str, default: str | None) 
         source.notes.append(f"{source.path} has no splits, so all of it is read, not only {source.split!r}")
 
 
-def _share_column_search(sources: Sequence[Source]) -> None:
-    """The search for a mapped column opens all entries, so it must not be repeated for each."""
+def _as_one_dataset(sources: list[Source]) -> list[Source]:
+    """Report which files were chosen, and share the search for a mapped column, which opens all entries."""
     for source in sources:
         source.entries_with = sources[0].entries_with
-
-
-def _warn_of_chosen_files(sources: Iterable[Source]) -> None:
-    for source in sources:
         for text in source.notes:
             notify("unused_path", text)
+    return sources
 
 
 def with_recorded_commits(data: SourceConfig, infos: Sequence[Mapping[str, Any]]) -> SourceConfig:
@@ -469,17 +462,6 @@ def _check_file(file: Path) -> None:
 
 def _file_of_run(source: Source, run_dir: Path) -> Path:
     """Return the run's output, or the file that SFT reads in its place."""
-    output = _rows_of_run(run_dir)
-    if not isinstance(source.data, TextDataConfig) or source.data.format in PREFERENCE_FORMATS:
-        return output
-    rewrites = rewrites_of(run_dir)
-    if rewrites and output.stat().st_size and str(output) not in paths_of(source.data.path):
-        source.notes.append(f"{source.path}: reading only its rewrites; add {output} for the preferred responses")
-    return rewrites or rows_to_imitate(output)
-
-
-def _rows_of_run(run_dir: Path) -> Path:
-    """Return the file of rows that a run produced."""
     manifest = read_manifest(run_dir)
     file = run_dir / str((manifest.get("output") or {}).get("path", ""))
     if not (file.is_file() and folders.is_data_file(file)):
@@ -489,7 +471,8 @@ def _rows_of_run(run_dir: Path) -> Path:
         run = f"a run of `rlhf {manifest.get('stage')}` ({manifest.get('status')})" if manifest else "an unfinished run"
         stages = "`rlhf generate`, `evaluate`, `score` and `annotate`"
         raise DataError(f"{run_dir} is {run} and has no rows; only finished runs of {stages} do")
-    return file
+    imitates = isinstance(source.data, TextDataConfig) and source.data.format not in PREFERENCE_FORMATS
+    return only_rewrites(file) or (rows_to_imitate(file) if imitates else file)
 
 
 # --- reading
@@ -505,7 +488,11 @@ def read_files(source: Source, columns: Mapping[str, str], start: int = 0) -> It
 
     def mapped(rows: Iterator[LazyRow], name: str, folder: Path, file_name: str = "") -> Rows:
         checked = (_placed(row, folder, file_name) for row in _checked(rows, name))
-        return _mapped(checked, source, name, columns) if columns else checked
+        return (
+            mapped_rows(checked, name, columns, source.data, source.warn, partial(_file_with, source))
+            if columns
+            else checked
+        )
 
     def rows_of(file: Path) -> Rows:
         return mapped(READERS[file_type(file)](file, options), str(file), file.parent, file.name)
@@ -606,83 +593,23 @@ def _checked(rows: Iterator[LazyRow], name: str) -> Iterator[LazyRow]:
         for row in rows:
             yield row
             last = row.source
-    except (OSError, EOFError, zlib.error, UnicodeError) as error:
+    except UnicodeDecodeError as error:
+        found = error.object[max(0, error.start - 20) : error.end + 20]
+        advice = "save it as UTF-8 text (Excel: CSV UTF-8), or convert it: iconv -f ITS_ENCODING -t UTF-8"
+        raise DataError(f"{name}: not {error.encoding.upper()} at {found!r}; {advice}") from error
+    except (OSError, EOFError, zlib.error) as error:
         raise DataError(f"{name}: cannot be read{last and f' after {last}'}: {error}") from error
     if not last:
         raise DataError(f"{name}: has no rows")
 
 
-def _mapped(rows: Rows, source: Source, name: str, columns: Mapping[str, str]) -> Rows:
-    """Apply `data.columns` to one file, as far as its first row has the columns. Later rows may lack optional ones.
-
-    Raises DataError for a column that no file has, or that only later rows have.
-    """
-    missing: dict[str, str] | None = None
-    for row in rows:
-        if isinstance(row, RowError):
-            yield row
-            continue
-        values = _with_inner_fields(row.values, columns)
-        found = {ours: own for ours, theirs in columns.items() if (own := _spelling(theirs, values)) in values}
-        if missing is None:
-            if WEIGHT in found and not isinstance(source.data, TrainingSourceConfig):
-                source.warn("data.columns.weight: weights the loss only in SFT, rm, DPO and KTO; here it is a column")
-            missing = {ours: theirs for ours, theirs in columns.items() if ours not in found}
-            for ours, theirs in missing.items():
-                if (other := _file_with(source, theirs)) is None:
-                    problem = f"{row.source} has no column {theirs!r}; its columns are {', '.join(values)}"
-                    raise DataError(f"data.columns: {problem}")
-                path, names = other
-                if _may_be_misnamed(ours, _folded(values), names):
-                    source.warn(
-                        f"data.columns.{ours}={theirs} applies to {path}, but not to {name}, which lacks that column"
-                    )
-        if late := missing.keys() & found.keys():
-            raise DataError(
-                f"data.columns: {row.source} has the column {found[min(late)]!r}; add it to the first row too"
-            )
-        replaced = {*found.values(), *(ours for ours in columns if ours not in missing)}
-        others = {column: value for column, value in values.items() if column not in replaced}
-        if WEIGHT in missing and source.data.has_row_weights:
-            others[WEIGHT] = 1.0
-        yield row._replace(values=others | {ours: values[own] for ours, own in found.items()})
-
-
-def _with_inner_fields(values: dict[str, Any], columns: Mapping[str, str]) -> dict[str, Any]:
-    """Add the fields that are named like "reward_model.ground_truth" as columns."""
-    for theirs in columns.values():
-        column, _, inner = theirs.partition(".")
-        if theirs not in values and isinstance(values.get(column), dict) and inner in values[column]:
-            values = values | {theirs: values[column][inner]}
-    return values
-
-
-def _may_be_misnamed(ours: str, names: set[str], others: set[str]) -> bool:
-    """Whether a file that lacks a mapped column has the layout of one that has it, and no substitute for the column."""
-    has_substitute = ours in names and ours not in others
-    return not has_substitute and 2 * len(names & others) >= len(others)
-
-
-def _folded(values: Mapping[str, Any]) -> set[str]:
-    return {name.strip().lower() for name in values}
-
-
 def _file_with(source: Source, column: str) -> tuple[str, set[str]] | None:
     """Return an entry of the data in which some file's first row has the column, and the columns of that row."""
     if column not in source.entries_with:
-        data = source.data
-        evaluation = open_eval_sources(data) if isinstance(data, LearningSourceConfig) else []
-        for other in (*open_sources(data, data.path), *evaluation):
+        for other in open_all_sources(source.data):
             firsts = (next((row.values for row in rows if isinstance(row, Row)), {}) for rows in read_files(other, {}))
-            all_values = (_with_inner_fields(values, data.columns) for values in firsts)
-            if first := next((values for values in all_values if _spelling(column, values) in values), None):
-                source.entries_with[column] = other.path, _folded(first)
+            all_values = (with_inner_fields(values, source.data.columns) for values in firsts)
+            if first := next((values for values in all_values if spelling(column, values) in values), None):
+                source.entries_with[column] = other.path, folded(first)
                 break
     return source.entries_with.get(column)
-
-
-def _spelling(name: str, values: Mapping[str, Any]) -> str:
-    """Return the row's own spelling of a column name, which may differ in case and surrounding spaces."""
-    if name in values:
-        return name
-    return next((column for column in values if column.strip().lower() == name.strip().lower()), name)
