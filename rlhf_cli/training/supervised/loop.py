@@ -212,9 +212,9 @@ class Loop:
     Attributes:
         learning_rate: Gives the rate of a step; the first is number 0.
         write_line: Receives the metrics of each logged step.
-        before_step: Called before each step. It may replace `engine`.
+        next_engine: Returns the engine for a step, given the one so far.
         checkpointer: None if the caller saves the run, as RAFT does.
-        save_best: Called on all ranks after the best evaluation so far.
+        save_best: Called on all ranks with the engine, after the best evaluation so far.
         measure_tax: Adds the alignment tax to each evaluation, and is also called before the first step.
         flops_per_token, peak: For perf/mfu; `peak` is that of one rank.
         tokens, flops, samples, seconds: Totals since the last logged line.
@@ -227,9 +227,9 @@ class Loop:
     config: TrainConfig
     learning_rate: Callable[[int], float]
     write_line: Callable[[dict[str, Any]], None] = lambda line: None
-    before_step: Callable[[], None] = lambda: None
+    next_engine: Callable[[Engine, int], Engine] = lambda engine, step: engine
     checkpointer: Checkpointer | None = None
-    save_best: Callable[[], None] = lambda: None
+    save_best: Callable[[Engine], None] = lambda engine: None
     measure_tax: Callable[[Engine, int], Metrics] | None = None
     flops_per_token: float = 0.0
     peak: PeakFlops = field(default_factory=lambda: PeakFlops(lambda: 1.0))
@@ -257,7 +257,7 @@ class Loop:
         while state.step < total_steps:
             if 0 < config.early_stopping.patience <= state.evaluations_without_gain:
                 return "early_stopped"
-            self.before_step()
+            self.engine = self.next_engine(self.engine, state.step)
             line, stop = self._step()
             notices.handler.collect()
             last = state.step == total_steps
@@ -390,7 +390,7 @@ class Loop:
             state.best_eval = metrics
             state.best_step = state.step
             state.evaluations_without_gain = 0
-            self.save_best()
+            self.save_best(self.engine)
         else:
             state.evaluations_without_gain += 1
 

@@ -45,7 +45,7 @@ from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
 from rlhf_cli.training.run.saving.contents import Output, Weights, engine_part, engine_weights, with_replaced
 from rlhf_cli.training.run.session import Run, TrainingConfig
-from rlhf_cli.training.supervised.loop import Ending, Loop, LoopState, Objective
+from rlhf_cli.training.supervised.loop import Loop, LoopState, Objective
 from rlhf_cli.training.supervised.outcome import check_outcome
 from rlhf_cli.training.supervised.tax import TaxMeter, within_training_memory
 from rlhf_cli.training.supervised.text import TextReader
@@ -138,6 +138,27 @@ def train_model(
     prepare_attention(engine.module, engine.forward, run, is_packed=config.packs_rows)
     try_largest_pass([engine], RowSizes.of(config, data).largest_pass(config), run, per_token=config.HAS_REFERENCE)
     objective = make_objective(engine)
+    tax_meter = None if tax_text is None else TaxMeter(tax_text, state, run)
+    num_data_changes = count_data_changes(run)
+    if state.step and state.num_data_changes < num_data_changes:
+        _evaluate_anew(state, run, config.keeps_best)
+    state.num_data_changes = num_data_changes
+    if state.step == 0:
+        _record_start(state, objective, engine)
+
+    def next_engine(current: Engine, step: int) -> Engine:
+        nonlocal engine  # the checkpointer must save the new one
+        engine = redraw_lisa(current, step, config, dtype, run) if uses_lisa else current
+        return engine
+
+    def save_best(current: Engine) -> None:
+        if config.keeps_best:
+            state.best_probe = objective.probe(current)
+            objective.examine(current, state.step)
+            checkpointer.keep_weights(engine_weights(current, only_trainable=not uses_lisa), state.step)
+
+    rewrites_last_line = state.step == 0 or state.unevaluated is not None
+    log = run.open_log(state.step - 1 if rewrites_last_line else state.step)
     loop = Loop(
         run,
         engine,
@@ -145,34 +166,18 @@ def train_model(
         state,
         config.train,
         learning_rate=lambda step: learning_rate(config.optim, step, objective.total_steps),
+        write_line=(lambda line: None) if log is None else log.write,
+        next_engine=next_engine,
         checkpointer=checkpointer,
+        save_best=save_best,
+        measure_tax=None if tax_meter is None else tax_meter.evaluate,
         flops_per_token=flops_per_token(*multiplied_parameters(engine.module)),
         peak=PeakFlops(lambda: measured_peak_flops(run.ranks.device, dtype)),
     )
-
-    def switch_blocks() -> None:
-        nonlocal engine  # the checkpointer must save the new one
-        redraw_lisa(loop, config, dtype)
-        engine = loop.engine
-
-    def save_best() -> None:
-        state.best_probe = objective.probe(loop.engine)
-        objective.examine(loop.engine, state.step)
-        checkpointer.keep_weights(engine_weights(loop.engine, only_trainable=not uses_lisa), state.step)
-
-    if config.keeps_best:
-        loop.save_best = save_best
-    if tax_text is not None:
-        loop.measure_tax = TaxMeter(tax_text, state, run).evaluate
-    if uses_lisa:
-        loop.before_step = switch_blocks
-    num_data_changes = count_data_changes(run)
-    if state.step and state.num_data_changes < num_data_changes:
-        _evaluate_anew(loop, config.keeps_best)
-    state.num_data_changes = num_data_changes
-    if state.step == 0:
-        _record_start(loop)
-    ending = _train_with_log(loop)
+    run.watch.loop_started()
+    ending = loop.train()
+    if log is not None:
+        log.close(interrupted=ending == "interrupted")
     if ending == "interrupted":
         return run.interrupted(f"step {state.step}")
     if ending == "early_stopped":
@@ -212,39 +217,23 @@ def _new_engine(
     return make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks, recomputation)
 
 
-def _record_start(loop: Loop) -> None:
+def _record_start(state: LoopState, objective: Objective, engine: Engine) -> None:
     """Probe and sample the untrained model, for comparison with the trained one."""
-    objective = loop.objective
-    loop.state.first_probe = objective.probe(loop.engine)
-    objective.begin(loop.engine)
+    state.first_probe = objective.probe(engine)
+    objective.begin(engine)
     if objective.samples is not None and not objective.evaluates_first:
-        objective.samples.write(loop.engine, 0)
+        objective.samples.write(engine, 0)
 
 
-def _evaluate_anew(loop: Loop, keeps_best: bool) -> None:
+def _evaluate_anew(state: LoopState, run: Run, keeps_best: bool) -> None:
     """Drop what was measured on other tokens, and have the current weights evaluated as the first candidate."""
-    state = loop.state
     if keeps_best and state.best_step not in (None, state.step):
         state.earlier_best_step = state.best_step
-        loop.run.say(f"{EARLIER_BEST}/ will hold step {state.best_step}, the best on the data as it was parsed before")
+        run.say(f"{EARLIER_BEST}/ will hold step {state.best_step}, the best on the data as it was parsed before")
     state.forget_scores()
     state.first_probe = []
-    logged = from_main(lambda: logged_without_evaluation(loop.run.run_dir, state.step))
+    logged = from_main(lambda: logged_without_evaluation(run.run_dir, state.step))
     state.unevaluated = state.unevaluated or logged or {"step": state.step}
-
-
-def _train_with_log(loop: Loop) -> Ending:
-    """Run the loop with the metrics log open, and return how it ended."""
-    state = loop.state
-    rewrites_last_line = state.step == 0 or state.unevaluated is not None
-    log = loop.run.open_log(state.step - 1 if rewrites_last_line else state.step)
-    if log is not None:
-        loop.write_line = log.write
-    loop.run.watch.loop_started()
-    ending = loop.train()
-    if log is not None:
-        log.close(interrupted=ending == "interrupted")
-    return ending
 
 
 def _result_bytes(config: SupervisedConfig, engine: Engine) -> int:
@@ -348,20 +337,20 @@ def lisa_blocks(config: SupervisedConfig, model: nn.Module, step: int) -> list[i
     return lisa_draw(num_blocks, settings.lisa_layers, config.train.seed, step // settings.lisa_interval)
 
 
-def redraw_lisa(loop: Loop, config: SupervisedConfig, dtype: torch.dtype) -> None:
-    """Replace the engine if LISA samples other blocks for the next step.
+def redraw_lisa(engine: Engine, step: int, config: SupervisedConfig, dtype: torch.dtype, run: Run) -> Engine:
+    """Return the engine for a step: a new one if LISA samples other blocks for it.
 
     Changing `requires_grad` alone would not stop the optimizer from updating the old blocks.
     """
-    step = loop.state.step
-    model = loop.engine.module
+    model = engine.module
     blocks = lisa_blocks(config, model, step)
     if step == 0 or blocks == lisa_blocks(config, model, step - 1):
-        return
-    optimizer_state = zero_state.hold_state(loop.engine)
-    loop.engine.destroy()
+        return engine
+    optimizer_state = zero_state.hold_state(engine)
+    engine.destroy()
     lisa_apply(plain_model(model), blocks)
-    loop.engine = _new_engine(config, model, dtype, loop.run, optimizer_state.steps)
-    zero_state.restore_state(loop.engine, optimizer_state)
+    engine = _new_engine(config, model, dtype, run, optimizer_state.steps)
+    zero_state.restore_state(engine, optimizer_state)
     model.train()
-    loop.run.say(f"step {step}: LISA trains blocks {blocks}")
+    run.say(f"step {step}: LISA trains blocks {blocks}")
+    return engine
