@@ -61,8 +61,8 @@ def run_and_record(ranks, run_dir, overrides, **more):
     sequences = []
     next_samples = distill.next_samples
 
-    def record(config, loop):
-        samples = next_samples(config, loop)
+    def record(loop):
+        samples = next_samples(loop)
         for sample in samples if loop.state.iteration == 0 else ():
             mask = [False] * len(sample.prompt_ids) + sample.loss_mask.tolist()
             sequences.append(([*sample.prompt_ids.tolist(), *sample.response_ids.tolist()], mask))

@@ -151,10 +151,10 @@ def run_cut(
     module, (owner, name) = {"ppo": ppo, "raft": raft}[stage], PHASES[phase]
     iterate, original, begun, calls = module.iterate, getattr(owner, name), [], 0
 
-    def beginning(config: Any, running: Any, *more: Any) -> Any:
+    def beginning(running: Any, *more: Any) -> Any:
         if running.state.iteration >= iteration:
             begun.append(running.run.watch)
-        return iterate(config, running, *more)
+        return iterate(running, *more)
 
     generate_ahead = module.generate_ahead
 

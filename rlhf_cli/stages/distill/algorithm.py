@@ -7,29 +7,28 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import fmean
+from typing import Any
 
 from torch import Tensor
 
 from rlhf_cli.common.stats.means import ratio_of
-from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schedule import learning_rate
-from rlhf_cli.options.schema import DistillConfig, DistillMethodConfig
+from rlhf_cli.options.schema import DistillConfig
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
 from rlhf_cli.training.rl.engine_check import EngineCheck
-from rlhf_cli.training.rl.generation import SampleGenerator, response_limits
+from rlhf_cli.training.rl.generation import response_limits
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work, text_metrics
 from rlhf_cli.training.rl.micro_batches import count_tokens
-from rlhf_cli.training.rl.saving import RlCheckpointer
-from rlhf_cli.training.rl.startup import open_prompts, start_models
+from rlhf_cli.training.rl.startup import open_prompts, start_loop
 from rlhf_cli.training.rl.state import RlState
-from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import load_policy_bundle, load_rows, record_rows
 from rlhf_cli.training.run.data.overlap import without_held_out
@@ -52,21 +51,13 @@ class DistillState(RlState):
     num_truncated: int = 0
 
 
-class DistillLoop(IterationLoop[DistillState]):
+class DistillLoop(IterationLoop[DistillConfig, DistillState]):
     """The iteration loop with a teacher. `text` has the rows if their responses are trained on."""
 
-    def __init__(
-        self,
-        state: DistillState,
-        generator: SampleGenerator,
-        prompts: PreparedPrompts,
-        checkpointer: RlCheckpointer,
-        settings: DistillMethodConfig,
-        text: PreparedText | None,
-    ):
-        super().__init__(state, generator, prompts, checkpointer)
+    def __init__(self, *arguments: Any, text: PreparedText | None):
+        super().__init__(*arguments)
         self.text = text
-        self.distiller = Distiller(self.passes, settings)
+        self.distiller = Distiller(self.passes, self.config.distill)
 
     def reference_metrics(self, samples: Sequence[Sample]) -> dict[str, float]:
         """The exact reverse KL along the student's responses, and the loss on held-out responses."""
@@ -84,7 +75,7 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
     """Run all iterations and save the student. Returns the final metrics, or {} if the run was interrupted."""
     text = None
     if config.distill.responses == "student":
-        bundle, prompts = open_prompts(config, run)
+        bundle, prompts = open_prompts(run)
     else:
         run.announce("reading and tokenizing the data")
         bundle = load_policy_bundle(config, run)
@@ -97,27 +88,18 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         record_rows(text, run)
     check_teacher(config, bundle)
 
-    state = DistillState(prompts.digest)
-    checkpointer = RlCheckpointer(run, state)
-    config, generator = start_models(config, bundle, prompts, state, checkpointer, run)
-    loop = DistillLoop(state, generator, prompts, checkpointer, config.distill, text)
-    loop.rewind_logs()
-
-    default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
-    if not loop.train(lambda: iterate(config, loop)):
-        return run.interrupted(f"iteration {state.iteration}")
-    advice = stronger_run(config, length_in_iterations(config), default_lr)
-    return loop.finish(SUMMARY, advice)
+    loop = start_loop(run, bundle, prompts, DistillState(prompts.digest), partial(DistillLoop, text=text))
+    return loop.finish(SUMMARY) if loop.train(lambda: iterate(loop)) else loop.interrupted()
 
 
 run = as_rank(train)
 
 
-def iterate(config: DistillConfig, loop: DistillLoop) -> None:
+def iterate(loop: DistillLoop) -> None:
     """Take a batch of responses and train on it. Raises StopRequested before anything has changed, never after."""
-    settings = config.distill
+    settings = loop.config.distill
     state = loop.state
-    samples = next_samples(config, loop)
+    samples = next_samples(loop)
     loop.clock.lap("generate")
     loop.run.phase("reading with the teacher")
     rows = range(len(samples))
@@ -129,7 +111,7 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
     loop.run.phase("updating")
     steps = []
     for number, states in enumerate(mini_batches, start=state.steps):
-        lr = learning_rate(config.optim, number, settings.total_steps)
+        lr = learning_rate(loop.config.optim, number, settings.total_steps)
         steps.append(loop.distiller.step(states, number, lr))
     loop.clock.lap("train")
 
@@ -148,7 +130,7 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
         "length": f"{line['text/length']:.0f}",
         "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
     }
-    loop.report(line, shown, check_endings(config, state, samples) if loop.text is None else {}, gap)
+    loop.report(line, shown, check_endings(loop.config, state, samples) if loop.text is None else {}, gap)
     if loop.text is None:
         loop.store_responses(samples, None, {"group": range(len(samples))})
 
@@ -170,8 +152,9 @@ def check_endings(config: DistillConfig, state: DistillState, samples: Sequence[
     return {"truncated": message}
 
 
-def next_samples(config: DistillConfig, loop: DistillLoop) -> list[Sample]:
+def next_samples(loop: DistillLoop) -> list[Sample]:
     """The responses of the next iteration, on every rank. Raises StopRequested."""
+    config = loop.config
     state = loop.state
     size = config.distill.batch_size
     prompts = loop.generator.take(state.cursor, size)

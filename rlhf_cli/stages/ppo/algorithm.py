@@ -14,25 +14,21 @@ training/rl/loop.py runs the iterations, with evaluations and checkpoints in bet
 
 from __future__ import annotations
 
-import logging
-from contextlib import closing, nullcontext
 from functools import partial
 
 import torch
 
 from rlhf_cli.distributed.ranks import from_main
-from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
-from rlhf_cli.rollout.builtin.decoder import can_refill
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.branch import branch_state, store_statistics
 from rlhf_cli.stages.ppo.critic import calibrate_critic
-from rlhf_cli.stages.ppo.flight import IN_FLIGHT, Flight
+from rlhf_cli.stages.ppo.flight import Flight, open_flight
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, planned_work, reuses_logprobs
 from rlhf_cli.stages.ppo.metrics import objective_metrics, report_iteration
@@ -40,13 +36,10 @@ from rlhf_cli.stages.ppo.plan import describe_own_functions
 from rlhf_cli.stages.ppo.ptx import load_ptx
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.ppo.rollout import Rollout, generate_ahead, produce_rollout
-from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.stages.ppo.state import PpoLoop, PpoState
 from rlhf_cli.stages.ppo.update import Updater, learning_rates
 from rlhf_cli.training.rl.engine_check import EngineCheck
-from rlhf_cli.training.rl.loop import IterationLoop
-from rlhf_cli.training.rl.saving import RlCheckpointer
-from rlhf_cli.training.rl.startup import open_prompts, start_models
-from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
+from rlhf_cli.training.rl.startup import open_prompts, start_loop
 from rlhf_cli.training.run.session import Run, as_rank
 
 SUMMARY = (
@@ -64,8 +57,6 @@ SUMMARY = (
     "perf/mfu",
 )
 
-log = logging.getLogger(__name__)
-
 
 def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     """Run all iterations and save the policy. Returns the final metrics, or {} if the run was interrupted."""
@@ -73,7 +64,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     policy_loss = PolicyLoss(config.ppo)
     for key, description in describe_own_functions(config.ppo, policy_loss):
         run.say(f"{key}: {description}")
-    bundle, prompts = open_prompts(config, run)
+    bundle, prompts = open_prompts(run)
     if not config.reward.sources:
         run.say(f"no reward.sources: distilling from the teacher {config.ppo.ref}")
     ptx, ptx_digest = load_ptx(config, bundle, run)
@@ -81,71 +72,40 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
     inherited, lines = from_main(lambda: branch_state(run.automatic, len(prompts.train), state.data_digest))
     vars(state).update(inherited)  # a checkpoint replaces them
-    checkpointer = RlCheckpointer(run, state)
-    config, generator = start_models(config, bundle, prompts, state, checkpointer, run)
-    models = generator.models
-    loop = IterationLoop(state, generator, prompts, checkpointer)
-    loop.rewind_logs()
+    loop = start_loop(run, bundle, prompts, state, PpoLoop)
+    describe_start(loop, lines)
 
+    models = loop.models
     if state.value_scale is not None:
         models.value_scale = ScoreScale(*state.value_scale)
-    if state.iteration == 0:
-        for line in lines:
-            run.say(f"ppo.continue_from: {line}")
-    elif state.iteration < config.ppo.num_iterations and run.ranks.is_main:
-        run.say(describe_resumed_rate(config, state, run))
-    if config.ppo.lag and models.engine_name == "own" and not can_refill(plain_model(models.policy.module).config):
-        log.info(
-            "this model starts responses only when all slots are free, so ppo.lag needs"
-            " more slots than a batch has responses; raise generation.batch_size, or use generation.engine=vllm"
-        )
+    after_step = None if models.average is None else models.average.update
     updater = Updater(
-        models.policy, models.critic, config, policy_loss, models.pad_id, ptx, batching=loop.passes.batching
+        models.policy, models.critic, loop.config, policy_loss, models.pad_id, ptx, after_step, loop.passes.batching
     )
-    if models.average is not None:
-        updater.after_step = models.average.update
-
-    default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
-    with closing(Flight(loop.generator, config)) if config.ppo.lag else nullcontext() as flight:
-        if flight is not None:
-            checkpointer.add_part(IN_FLIGHT, flight.checkpoint_part())
-            # Responses in flight have no scores yet, but they hold their text and the results of tools.
-            if any(option.startswith(("environment.", "generation.")) for option in run.edited_options):
-                flight.discard()
-        ahead = partial(generate_ahead, loop, flight)
-        if not loop.train(lambda: iterate(config, loop, estimator, updater, flight), ahead):
-            return run.interrupted(f"iteration {state.iteration}")
-
-    advice = stronger_run(config, length_in_iterations(config), default_lr)
+    with open_flight(loop) as flight:
+        if not loop.train(lambda: iterate(loop, estimator, updater, flight), partial(generate_ahead, loop, flight)):
+            return loop.interrupted()
     if run.ranks.is_main:
         store_statistics(run.run_dir, state)
-    return loop.finish(SUMMARY, advice)
+    return loop.finish(SUMMARY)
 
 
 run = as_rank(train)
 
 
-def iterate(
-    config: PpoConfig,
-    loop: IterationLoop[PpoState],
-    estimator: AdvantageEstimator,
-    updater: Updater,
-    flight: Flight | None,
-) -> None:
+def iterate(loop: PpoLoop, estimator: AdvantageEstimator, updater: Updater, flight: Flight | None) -> None:
     """Run one iteration. Raises StopRequested only before anything has changed."""
     state = loop.state
-    kl_in_reward = config.ppo.kl_in == "reward" and state.kl_coef > 0
-    version = state.iteration if config.ppo.lag else None
+    ppo = loop.config.ppo
+    kl_in_reward = ppo.kl_in == "reward" and state.kl_coef > 0
+    version = state.iteration if ppo.lag else None
     measure = partial(measure_rollout, loop.passes, kl_in_reward=kl_in_reward, version=version)
-    rollout = produce_rollout(loop, config, flight, measure)
-    train_on_rollout(config, loop, estimator, updater, rollout)
+    train_on_rollout(loop, estimator, updater, produce_rollout(loop, flight, measure))
     if flight is not None:
         flight.commit()
 
 
-def train_on_rollout(
-    config: PpoConfig, loop: IterationLoop[PpoState], estimator: AdvantageEstimator, updater: Updater, rollout: Rollout
-) -> None:
+def train_on_rollout(loop: PpoLoop, estimator: AdvantageEstimator, updater: Updater, rollout: Rollout) -> None:
     """Estimate advantages, update the models and the state, and log the iteration."""
     state = loop.state
     batch = rollout.batch
@@ -154,9 +114,9 @@ def train_on_rollout(
 
     # Rewards
     loop.run.raise_if_stop_requested()  # the last chance to stop within this iteration
-    is_unmeasured = isinstance(loop.run.config.ppo.kl_coef, Unset)
+    is_unmeasured = isinstance(loop.config.ppo.kl_coef, Unset)
     loop.measure_reward_scale(scores)
-    ppo = loop.run.config.ppo
+    ppo = loop.config.ppo
     if is_unmeasured or (state.iteration == 0 and not ppo.continue_from):  # a checkpoint may predate the measurement
         state.kl_coef = float(ppo.kl_coef)
     reward_kl_coef = state.kl_coef if ppo.kl_in == "reward" else 0.0
@@ -192,14 +152,20 @@ def train_on_rollout(
     length = int(batch.keep_mask.sum()) / len(samples)
     state.kl_coef = next_kl_coef(state.kl_coef, metrics["objective/kl"], len(samples), ppo, length)
     counters = loop.finish_iteration(samples, num_steps, work)
-    report_iteration(config, loop, batch, scores, counters | metrics | rollout.metrics, gap)
+    report_iteration(loop, batch, scores, counters | metrics | rollout.metrics, gap)
 
 
-def describe_resumed_rate(config: PpoConfig, state: PpoState, run: Run[PpoConfig]) -> str:
-    """The learning rate jumps when a run is extended, since its schedule then has another length."""
-    ppo = config.ppo
-    rate = learning_rates(config, state.iteration * config.iterations.num_steps)["learning_rate"]
-    last = [line["learning_rate"] for line in read_metrics(run.run_dir)[-1:] if "learning_rate" in line]
-    before = f" from {last[0]:.2g}" if last else ""
-    schedule = f"{config.optim.schedule} schedule of {ppo.num_iterations} iterations"
-    return f"the optimizer's state is restored; the learning rate goes{before} to {rate:.2g} ({schedule})"
+def describe_start(loop: PpoLoop, inherited: list[str]) -> None:
+    """Say what a branch has inherited, or how the learning rate jumps if a longer run has another schedule."""
+    run = loop.run
+    config = loop.config
+    iteration = loop.state.iteration
+    if iteration == 0:
+        for line in inherited:
+            run.say(f"ppo.continue_from: {line}")
+    elif iteration < config.ppo.num_iterations and run.ranks.is_main:
+        rate = learning_rates(config, iteration * config.iterations.num_steps)["learning_rate"]
+        last = [line["learning_rate"] for line in read_metrics(run.run_dir)[-1:] if "learning_rate" in line]
+        before = f" from {last[0]:.2g}" if last else ""
+        schedule = f"{config.optim.schedule} schedule of {config.ppo.num_iterations} iterations"
+        run.say(f"the optimizer's state is restored; the learning rate goes{before} to {rate:.2g} ({schedule})")

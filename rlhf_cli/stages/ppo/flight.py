@@ -7,7 +7,9 @@ the next `lag` batches. So each prompt is trained on once and in order, whatever
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, cast
@@ -16,10 +18,13 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.distributed.checkpoint import CheckpointPart
 from rlhf_cli.errors import CheckpointError
+from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.rollout import storage
+from rlhf_cli.rollout.builtin.decoder import can_refill
 from rlhf_cli.rollout.jobs import Job, Progress, request_for
 from rlhf_cli.rollout.request import Sampled
+from rlhf_cli.stages.ppo.state import PpoLoop
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.rl.generation import SampleGenerator, deal_requests, response_limits
 
@@ -28,6 +33,8 @@ FILE = "responses.json"
 TOKENS_FILE = "tokens"  # without a suffix, since the *.safetensors of a checkpoint identify its weights
 FORMAT = 2
 BYTES_PER_TOKEN = 24  # in these files: the ID, the log-probability, the version and the text
+
+log = logging.getLogger(__name__)
 
 
 class ResponseId(NamedTuple):
@@ -40,6 +47,25 @@ class ResponseId(NamedTuple):
 def sample_number(batch: int, attempt: int, index: int) -> int:
     """A `Request.sample`. No two responses share one: there are at most 248 attempts (ppo.drop_equal_groups <= 30)."""
     return batch << 32 | attempt << 24 | index
+
+
+@contextmanager
+def open_flight(loop: PpoLoop) -> Iterator[Flight | None]:
+    """Yield the responses in flight, which every checkpoint then keeps; None without ppo.lag."""
+    if not loop.config.ppo.lag:
+        yield None
+        return
+    if loop.models.engine_name == "own" and not can_refill(plain_model(loop.models.policy.module).config):
+        log.info(
+            "this model starts responses only when all slots are free, so ppo.lag needs"
+            " more slots than a batch has responses; raise generation.batch_size, or use generation.engine=vllm"
+        )
+    with closing(Flight(loop.generator, loop.config)) as flight:
+        loop.checkpointer.add_part(IN_FLIGHT, flight.checkpoint_part())
+        # Responses in flight have no scores yet, but they hold their text and the results of tools.
+        if any(option.startswith(("environment.", "generation.")) for option in loop.run.edited_options):
+            flight.discard()
+        yield flight
 
 
 class Flight:

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from rlhf_cli.common.stats.means import Mean, mean_of
 from rlhf_cli.ops.masks import masked_sum
-from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reporting.tables import kl_cell
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores
@@ -20,23 +19,18 @@ from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_mask_alarm, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.mismatch import MASKED_TOKENS
-from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.stages.ppo.state import PpoLoop
 from rlhf_cli.training.rl.alarms import find_bonus_alarm, watched_metrics
 from rlhf_cli.training.rl.engine_check import EngineGap
 from rlhf_cli.training.rl.learning_signal import due_alarms, find_symptoms, with_constant_tasks
-from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import reward_metrics, text_metrics
 
 
 def report_iteration(
-    config: PpoConfig,
-    loop: IterationLoop[PpoState],
-    batch: RolloutBatch,
-    scores: Scores,
-    line: dict[str, Any],
-    gap: EngineGap | None,
+    loop: PpoLoop, batch: RolloutBatch, scores: Scores, line: dict[str, Any], gap: EngineGap | None
 ) -> None:
     """Complete a finished iteration's line of metrics, check it for alarms, and store and show its responses."""
+    config = loop.config
     models = loop.models
     samples = batch.samples
     line |= text_metrics(samples, models.bundle.tokenizer, models.vocab_size)

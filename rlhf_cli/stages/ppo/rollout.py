@@ -13,18 +13,16 @@ from torch import Tensor
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import equal_groups
-from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, discarding_rules, shape
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
 from rlhf_cli.stages.ppo.metrics import engine_metrics
-from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.stages.ppo.state import PpoLoop
 from rlhf_cli.training.rl import scoring
 from rlhf_cli.training.rl.early_rewards import EarlyRewards
 from rlhf_cli.training.rl.generation import response_limits
-from rlhf_cli.training.rl.loop import IterationLoop
 
 ATTEMPTS = 8  # to get a response that no rule discards
 
@@ -44,14 +42,9 @@ class Rollout(NamedTuple):
     metrics: dict[str, float]
 
 
-def produce_rollout(
-    loop: IterationLoop[PpoState],
-    config: PpoConfig,
-    flight: Flight | None,
-    measure: Callable[[list[Sample]], RolloutBatch],
-) -> Rollout:
+def produce_rollout(loop: PpoLoop, flight: Flight | None, measure: Callable[[list[Sample]], RolloutBatch]) -> Rollout:
     """Generate, score and `measure` the next iteration's samples, without changing the state. Raises StopRequested."""
-    models = loop.models
+    config = loop.config
     batch: RolloutBatch | None = None
 
     def meanwhile(samples: list[Sample]) -> None:
@@ -65,9 +58,9 @@ def produce_rollout(
         samples, by_source, cursor, redrawn = scored_batch(loop, flight, loop.state.cursor, meanwhile=meanwhile)
         metrics: dict[str, float] = {}
         if config.ppo.compares_groups:
-            cursor, metrics = replace_equal_groups(loop, config, flight, samples, by_source, cursor)
+            cursor, metrics = replace_equal_groups(loop, flight, samples, by_source, cursor)
     metrics |= {f"rules/{name}_redrawn": float(count) for name, count in redrawn.items()}
-    metrics |= engine_metrics(loop.generator.counts, models.engine_name)
+    metrics |= engine_metrics(loop.generator.counts, loop.models.engine_name)
     scores = _shape(loop, samples, by_source)
     batch = batch or measure(samples)
     batch.scores = scores.score.float()
@@ -75,7 +68,7 @@ def produce_rollout(
 
 
 def scored_batch(
-    loop: IterationLoop,
+    loop: PpoLoop,
     flight: Flight | None,
     cursor: int,
     size: int | None = None,
@@ -112,7 +105,7 @@ def scored_batch(
 
 
 def generate_batch(
-    loop: IterationLoop, flight: Flight | None, ids: list[ResponseId], number: int, early: EarlyRewards
+    loop: PpoLoop, flight: Flight | None, ids: list[ResponseId], number: int, early: EarlyRewards
 ) -> tuple[list[Sample], int, dict[str, int]]:
     """Generate these responses. Those that a rule discards are replaced, also in `ids`. See `scored_batch`."""
     config = loop.config
@@ -153,7 +146,7 @@ def generate_batch(
     )
 
 
-def generate_ahead(loop: IterationLoop, flight: Flight | None, held_out: Mapping[int, Job]) -> dict[int, Sample]:
+def generate_ahead(loop: PpoLoop, flight: Flight | None, held_out: Mapping[int, Job]) -> dict[int, Sample]:
     """Make the next iteration's first attempt of `generate_batch`, together with the held-out jobs."""
     plan = loop.config.iterations
     ids = [ResponseId(loop.state.cursor * plan.group_size + i) for i in range(plan.num_responses)]
@@ -162,7 +155,7 @@ def generate_ahead(loop: IterationLoop, flight: Flight | None, held_out: Mapping
 
 
 def _generate(
-    loop: IterationLoop,
+    loop: PpoLoop,
     flight: Flight | None,
     ids: Sequence[ResponseId],
     missing: Sequence[int],
@@ -184,12 +177,7 @@ def _generate(
 
 
 def replace_equal_groups(
-    loop: IterationLoop[PpoState],
-    config: PpoConfig,
-    flight: Flight | None,
-    samples: list[Sample],
-    by_source: dict[str, Tensor],
-    cursor: int,
+    loop: PpoLoop, flight: Flight | None, samples: list[Sample], by_source: dict[str, Tensor], cursor: int
 ) -> tuple[int, dict[str, float]]:
     """Replace the groups with equal scores in `samples` and `by_source` (ppo.drop_equal_groups). Raises StopRequested.
 
@@ -201,10 +189,11 @@ def replace_equal_groups(
         scores = _shape(loop, samples, by_source)
         return equal_groups(scores.task_score, scores.groups)
 
-    group_size = config.ppo.group_size
+    ppo = loop.config.ppo
+    group_size = ppo.group_size
     rows = is_equal(samples, by_source).nonzero()[:, 0]
     before = len(rows) / len(samples)
-    for number in range(1, config.ppo.drop_equal_groups + 1):
+    for number in range(1, ppo.drop_equal_groups + 1):
         if not len(rows):
             break
         count = num_replacements(len(rows) // group_size, 1 - before, len(samples) // group_size)
@@ -230,12 +219,12 @@ def num_replacements(missing: int, useful_rate: float, limit: int) -> int:
     return min(limit, math.ceil((missing + math.sqrt(missing * (1 - useful_rate))) / useful_rate))
 
 
-def _awake(loop: IterationLoop) -> AbstractContextManager[object]:
+def _awake(loop: PpoLoop) -> AbstractContextManager[object]:
     engine = loop.models.rollout_engine
     engine.sync_weights()
     return engine.awake()
 
 
-def _shape(loop: IterationLoop[PpoState], samples: Sequence[Sample], by_source: Mapping[str, Tensor]) -> Scores:
+def _shape(loop: PpoLoop, samples: Sequence[Sample], by_source: Mapping[str, Tensor]) -> Scores:
     responses = [Response.of(sample) for sample in samples]
     return shape(loop.config.scoring, by_source, responses, RunningMoments(**loop.state.moments or {}))

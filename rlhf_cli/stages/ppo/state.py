@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from rlhf_cli.options.schema import PpoConfig
+from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.state import RlState
 
 
@@ -20,3 +22,6 @@ class PpoState(RlState):
     kl_coef: float = 0.0
     value_scale: list[float] | None = None
     critic_unit: float | None = None
+
+
+PpoLoop = IterationLoop[PpoConfig, PpoState]

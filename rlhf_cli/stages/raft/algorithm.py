@@ -41,17 +41,13 @@ from rlhf_cli.options.schema import RaftConfig, RlConfig, TrainConfig
 from rlhf_cli.stages.raft.metrics import report_iteration
 from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection
-from rlhf_cli.stages.raft.state import RaftState
+from rlhf_cli.stages.raft.state import RaftLoop, RaftState
 from rlhf_cli.stages.raft.store import discard_iterations_after
 from rlhf_cli.training.rl.forward import flat_layout
-from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work
 from rlhf_cli.training.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.training.rl.models import Models
-from rlhf_cli.training.rl.saving import RlCheckpointer
-from rlhf_cli.training.rl.scoring import CollectingFailed
-from rlhf_cli.training.rl.startup import open_prompts, start_models
-from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
+from rlhf_cli.training.rl.startup import open_prompts, start_loop
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.session import Run, as_rank
 from rlhf_cli.training.supervised.loop import Loop, LoopState, StepData
@@ -79,66 +75,42 @@ SUMMARY = (
 ITERATION_SEED = 1_000_003  # iterations have other orders than their neighbours
 
 
-class RaftLoop(IterationLoop[RaftState]):
-    def evaluate(self) -> dict[str, float]:
-        """Also log the held-out reward beside RAFT's other rewards."""
-        try:
-            metrics = super().evaluate()
-        except CollectingFailed:
-            # Stored responses would bind a new run to its faulty reward, so that the corrected command is rejected.
-            if self.state.iteration == 0 and self.ahead and not self.clock.resumed:
-                from_main(lambda: discard_iterations_after(self.run.run_dir, 0))
-            raise
-        names = {"eval_reward": "raft/reward_eval", "eval_reward_stderr": "raft/reward_eval_stderr"}
-        return metrics | {own: metrics[name] for name, own in names.items() if name in metrics}
-
-
-def num_models_to_keep(config: RaftConfig, state: RaftState) -> int:
-    """Return how many policies `raft.keep_models` has still to save."""
-    return config.raft.num_iterations - state.iteration if config.raft.keep_models else 0
-
-
 def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     """Run all iterations and save the policy. Returns the final metrics, or {} if the run was interrupted."""
-    bundle, prompts = open_prompts(config, run)
+    bundle, prompts = open_prompts(run)
     if not config.reward.sources:
         run.say("no reward.sources: responses are ranked by their mean token log-probability under the policy itself")
 
     state = RaftState(prompts.digest)
-    checkpointer = RlCheckpointer(run, state, lambda: num_models_to_keep(run.config, state))
-    config, generator = start_models(config, bundle, prompts, state, checkpointer, run)
-    loop = RaftLoop(state, generator, prompts, checkpointer)
-    loop.rewind_logs()
-
+    loop = start_loop(run, bundle, prompts, state, RaftLoop)
     if run.edited_options:  # what is stored of later iterations has the scores and tool results of the old code
         from_main(lambda: discard_iterations_after(run.run_dir, state.num_scored_steps))
-    elif not config.models.resets_optimizer:  # the schedule's length may have changed, and later policies with it
+    elif not loop.config.models.resets_optimizer:  # the schedule's length may have changed, and later policies with it
         from_main(lambda: discard_iterations_after(run.run_dir, state.iteration + 1))
-    default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
-    if not loop.train(lambda: iterate(config, loop), partial(generate_ahead, loop, config)):
-        return run.interrupted(f"iteration {state.iteration}")
+    if not loop.train(lambda: iterate(loop), partial(generate_ahead, loop)):
+        return loop.interrupted()
     if loop.ahead:  # the evaluation that they were generated with has stopped the run
         from_main(lambda: discard_iterations_after(run.run_dir, state.iteration))
-    advice = stronger_run(config, length_in_iterations(config), default_lr)
-    return loop.finish(SUMMARY, advice)
+    return loop.finish(SUMMARY)
 
 
 run = as_rank(train)
 
 
-def iterate(config: RaftConfig, loop: IterationLoop[RaftState]) -> None:
+def iterate(loop: RaftLoop) -> None:
     """Generate, score, select, fine-tune. Raises StopRequested with a state from which the iteration resumes."""
     with kept_with(loop.run.run_dir / "samples" / f".events_of_iteration_{loop.state.iteration + 1:02d}"):
-        selection = produce_rollout(loop, config)
+        selection = produce_rollout(loop)
     loop.run.raise_if_stop_requested()
-    train_on_rollout(config, loop, selection)
+    train_on_rollout(loop, selection)
 
 
-def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selection: Selection) -> None:
+def train_on_rollout(loop: RaftLoop, selection: Selection) -> None:
     """Fine-tune on the selected samples, update the state, and log the iteration."""
     run = loop.run
     models = loop.models
     state = loop.state
+    config = loop.config
     settings = config.raft
     clock = loop.clock
     if state.tuning is None:
@@ -164,7 +136,7 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
     measured = (~selection.kl.isnan()).nonzero()[:, 0].tolist()
     num_read = count_tokens(selection.samples, measured, loop.passes.batching.share_prompts)
     work = Work(num_read, num_read, num_trained)
-    report_iteration(config, loop, selection, loop.finish_iteration(selection.samples, steps, work) | tuning_metrics)
+    report_iteration(loop, selection, loop.finish_iteration(selection.samples, steps, work) | tuning_metrics)
 
 
 # --- fine-tuning on the selected responses, by the supervised loop

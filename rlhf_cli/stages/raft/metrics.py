@@ -14,10 +14,9 @@ from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.reporting.tables import kl_cell
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.stages.raft.selection import Selection, response_columns
-from rlhf_cli.stages.raft.state import RaftState
+from rlhf_cli.stages.raft.state import RaftLoop
 from rlhf_cli.training.rl.alarms import find_bonus_alarm, watched_metrics
 from rlhf_cli.training.rl.learning_signal import due_alarms, find_symptoms, with_constant_tasks
-from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import reward_metrics, text_metrics
 
 # Self-BLEU compares every pair of responses, so it is measured on a sample.
@@ -26,10 +25,9 @@ BLEU_RESPONSES = 4
 RENAMED = {"text/distinct_1": "raft/distinct_1", "text/distinct_2": "raft/distinct_2"}
 
 
-def report_iteration(
-    config: RaftConfig, loop: IterationLoop[RaftState], selection: Selection, line: dict[str, Any]
-) -> None:
+def report_iteration(loop: RaftLoop, selection: Selection, line: dict[str, Any]) -> None:
     """Complete a finished iteration's line of metrics, check it for alarms, and store and show its responses."""
+    config = loop.config
     samples = selection.samples
     scores = selection.scores
     unranked = [samples[i] for i in first_responses(config)]

@@ -19,19 +19,17 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.distributed.ranks import barrier, broadcast_object, from_main
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.reward.shaping import RunningMoments, Scores
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.storage import Row
 from rlhf_cli.stages.raft.selection import OWN, Selection, row_builder, select, stored_measures
-from rlhf_cli.stages.raft.state import RaftState
+from rlhf_cli.stages.raft.state import RaftLoop
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs
 from rlhf_cli.training.rl import scoring
 from rlhf_cli.training.rl.early_rewards import EarlyRewards
 from rlhf_cli.training.rl.engine_check import EngineCheck, EngineGap
 from rlhf_cli.training.rl.generation import response_limits
-from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.passes import num_kl_samples
 from rlhf_cli.training.rl.samples import consecutive_groups, serialized_by_ranks
 from rlhf_cli.training.run.data.reparse import count_data_changes
@@ -39,17 +37,17 @@ from rlhf_cli.training.run.data.reparse import count_data_changes
 PART = 256  # responses that are scored and stored together; see `_stored_parts`
 
 
-def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selection:
+def produce_rollout(loop: RaftLoop) -> Selection:
     """Generate, score and select the responses of the next iteration, reusing those that are stored.
 
     Raises StopRequested, or CheckpointError if the stored responses are corrupt, missing or from other data.
     """
     run = loop.run
+    config = loop.config
     state = loop.state
-    settings = config.raft
-    group_size = settings.samples_per_prompt
+    group_size = config.raft.samples_per_prompt
     number = state.iteration + 1
-    store = _next_store(loop, config)
+    store = _next_store(loop)
     prompts = store.prompts
     moments = RunningMoments(**state.moments or {})
 
@@ -58,7 +56,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
 
     def kl_coef_for(scores: Scores) -> float:
         loop.measure_reward_scale(scores)
-        return float(run.config.raft.kl_coef)
+        return float(loop.config.raft.kl_coef)
 
     if broadcast_object(store.begin() if run.ranks.is_main else None):
         rows = store.generated()
@@ -93,23 +91,21 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             by_source = _score(loop, store, samples, parts, early)
         else:
             by_source = _score_by_policy(loop, samples)
-    kl, ref_logprobs, gap = _measure(loop, config, samples)
+    kl, ref_logprobs, gap = _measure(loop, samples)
     selection = select(config, samples, by_source, kl, ref_logprobs, moments, kl_coef_for)._replace(gap=gap)
-    _store_selection(loop, config, store, selection)
+    _store_selection(loop, store, selection)
     loop.clock.lap("score")
     return selection
 
 
-def generate_ahead(
-    loop: IterationLoop[RaftState], config: RaftConfig, held_out: Mapping[int, Job]
-) -> dict[int, Sample]:
+def generate_ahead(loop: RaftLoop, held_out: Mapping[int, Job]) -> dict[int, Sample]:
     """Generate and store the next iteration's responses together with the held-out ones. Raises as `produce_rollout`.
 
     If that iteration is already stored, only the held-out responses are returned. They are reused as well, because
     they would be rounded differently without the batch.
     """
     run = loop.run
-    store = _next_store(loop, config)
+    store = _next_store(loop)
     if not broadcast_object(store.begin() if run.ranks.is_main else None):
         return _generate(loop, store, held_out=held_out)
     rows = from_main(store.written)
@@ -118,20 +114,18 @@ def generate_ahead(
     return {key: storage.sample_of(job.prompt, rows[key]) for key, job in held_out.items()}
 
 
-def _next_store(loop: IterationLoop[RaftState], config: RaftConfig) -> ResponseStore:
+def _next_store(loop: RaftLoop) -> ResponseStore:
     state = loop.state
-    settings = config.raft
+    settings = loop.config.raft
     request = {"num_samples": settings.num_samples, "cursor": state.cursor, "data": state.data_digest}
     taken = loop.generator.take(state.cursor, settings.num_prompts)
     prompts = [prompt for prompt in taken for _ in range(settings.samples_per_prompt)]
     return ResponseStore(loop.run.run_dir, state.iteration + 1, request, prompts)
 
 
-def _store_selection(
-    loop: IterationLoop[RaftState], config: RaftConfig, store: ResponseStore, selection: Selection
-) -> None:
+def _store_selection(loop: RaftLoop, store: ResponseStore, selection: Selection) -> None:
     """Write the final files of the iteration. All ranks call it."""
-    row_of = row_builder(selection, config, loop.models.format)
+    row_of = row_builder(selection, loop.config, loop.models.format)
     groups = consecutive_groups([sample.group for sample in selection.samples])
     with serialized_by_ranks(lambda group: store.serialize(map(row_of, group)), groups) as lines:
         if loop.run.ranks.is_main:
@@ -145,7 +139,7 @@ def _store_selection(
 
 
 def _generate(
-    loop: IterationLoop[RaftState],
+    loop: RaftLoop,
     store: ResponseStore,
     early: EarlyRewards | None = None,
     held_out: Mapping[int, Job] = {},
@@ -186,7 +180,7 @@ def _generate(
         return known | loop.generator.generate(prompts, missing, sampling, keep, poll, iteration, held_out)
 
 
-def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_size: int) -> dict[range, Row | None]:
+def _stored_parts(loop: RaftLoop, store: ResponseStore, group_size: int) -> dict[range, Row | None]:
     """The responses of each part, and its scores if they are stored.
 
     A part has PART responses for each rank, which fill a reward model's passes. If a source may compare the responses
@@ -202,7 +196,7 @@ def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_si
 
 
 def _score(
-    loop: IterationLoop[RaftState],
+    loop: RaftLoop,
     store: ResponseStore,
     samples: Sequence[Sample],
     parts: Mapping[range, Row | None],
@@ -230,20 +224,19 @@ def _score(
     }
 
 
-def _score_by_policy(loop: IterationLoop[RaftState], samples: Sequence[Sample]) -> dict[str, Tensor]:
+def _score_by_policy(loop: RaftLoop, samples: Sequence[Sample]) -> dict[str, Tensor]:
     """The mean log-probability of a response's tokens under the policy itself, at temperature 1, instead of a reward
     (Codex, arXiv 2107.03374, picks samples so)."""
     logprobs = loop.passes.logprobs(loop.models.policy.forward, samples, temperature=1.0)
     return {OWN: logprobs.double().sum(1) / torch.tensor([sample.num_sampled for sample in samples])}
 
 
-def _measure(
-    loop: IterationLoop[RaftState], config: RaftConfig, samples: Sequence[Sample]
-) -> tuple[Tensor, Tensor, EngineGap | None]:
+def _measure(loop: RaftLoop, samples: Sequence[Sample]) -> tuple[Tensor, Tensor, EngineGap | None]:
     """Return the KL and the reference's log-probability of the responses, (N,) each, and the engine's gap.
 
     All responses are measured if they are ranked by the KL, and otherwise a sample across prompts.
     """
+    config = loop.config
     measured = list(range(len(samples)))
     if not config.raft.kl_coef:
         across_prompts = sorted(measured, key=lambda i: i % config.raft.samples_per_prompt)

@@ -19,6 +19,7 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
 from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.reporting.analysis.rollout_log import RolloutLog, group_text
 from rlhf_cli.reporting.analysis.stored import evaluation_files
@@ -53,15 +54,14 @@ from rlhf_cli.training.rl.samples import (
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.scoring import CollectingFailed
 from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.training.run.session import Run
 
 GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]
 
 
-class IterationLoop[StateT: RlState]:
-    """Runs the iterations of a stage, and holds what they work with. All ranks create it together.
-
-    startup.py has the steps that come before `train`.
+class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
+    """Runs the iterations of a stage, and holds what they work with. All ranks create it, with `startup.start_loop`.
 
     Attributes:
         log: The writer of metrics; None except on rank 0.
@@ -71,6 +71,7 @@ class IterationLoop[StateT: RlState]:
 
     def __init__(
         self,
+        run: Run[ConfigT],
         state: StateT,
         generator: SampleGenerator,
         prompts: PreparedPrompts,
@@ -78,8 +79,7 @@ class IterationLoop[StateT: RlState]:
     ):
         models = generator.models
         self.models = models
-        self.run: Run[Any] = models.run
-        self.config = models.config
+        self.run = run
         self.state = state
         self.generator = generator
         self.checkpointer = checkpointer
@@ -90,25 +90,31 @@ class IterationLoop[StateT: RlState]:
         self.tax_meter = open_tax_meter(models, state)
         self.ahead: dict[int, Sample] = {}
         self.held_out_ahead: dict[int, Sample] = {}
-        self.log: MetricsLog | None = None
         self.peak = PeakFlops(lambda: measured_peak_flops(self.run.ranks.device, models.dtype))
         self.clock = Clock()
         self._rollout_log: RolloutLog | None = None
         self._has_reward_scale = False
+        self._default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
+        self.log = self._rewind_logs()
 
-    def rewind_logs(self) -> None:
+    @property
+    def config(self) -> ConfigT:
+        return self.run.config
+
+    def _rewind_logs(self) -> MetricsLog | None:
         """Open the logs of metrics and responses, and delete what a lost attempt wrote after the current state."""
         run = self.run
         state = self.state
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1
-        self.log = run.open_log(last_written if begun else -1)
+        log = run.open_log(last_written if begun else -1)
         if run.ranks.is_main:
             for iteration, path in evaluation_files(run.run_dir).items():
                 if iteration > state.evaluated:  # this attempt may evaluate at other iterations
                     path.unlink()
             limits = (self.config.iterations.num_iterations, self.config.logging.max_rollouts_mb)
             self._rollout_log = RolloutLog(run.run_dir, state.iteration, *limits)
+        return log
 
     def _measure_probe(self) -> list[float]:
         return measure_probe(self.passes, self.state.probe, self.generator.prompts)
@@ -122,7 +128,7 @@ class IterationLoop[StateT: RlState]:
             generate_ahead: Returns the samples of the next batch and of these held-out jobs. It changes no state.
 
         Returns:
-            False if the run was interrupted, after a checkpoint has been saved.
+            False if the run was interrupted, after a checkpoint has been saved. The stage then calls `interrupted`.
         """
         run = self.run
         state = self.state
@@ -212,7 +218,7 @@ class IterationLoop[StateT: RlState]:
         }
 
     def measure_reward_scale(self, scores: Scores) -> None:
-        """Put the values that depend on the first rewards into `run.config`, as soon as these have given a scale."""
+        """Put the values that depend on the first rewards into `config`, as soon as these have given a scale."""
         is_running = self.config.scoring.is_running
         moments = scores.moments if is_running else NO_MOMENTS.updated(scores.total)
         if self._has_reward_scale or not (moments.gives_scale if is_running else moments.has_spread):
@@ -371,12 +377,14 @@ class IterationLoop[StateT: RlState]:
 
     # --- the end
 
-    def finish(self, summary: Sequence[str], advice: str) -> dict[str, float]:
+    def interrupted(self) -> dict[str, float]:
+        return self.run.interrupted(f"iteration {self.state.iteration}")
+
+    def finish(self, summary: Sequence[str]) -> dict[str, float]:
         """Choose the result, save the models, plot the metrics and close the manifest.
 
         Args:
             summary: Metrics of the result's iteration that the manifest also gets.
-            advice: What to change if the policy has hardly moved.
 
         Returns:
             The final metrics.
@@ -385,6 +393,7 @@ class IterationLoop[StateT: RlState]:
         state = self.state
         delivery = Delivery(self.models, state)
         metrics = delivery.metrics
+        advice = stronger_run(self.config, length_in_iterations(self.config), self._default_lr)
         run.stop_progress()
         with self.checkpointer.saving_on_failure():
             delivery.check(self._measure_probe, advice)

@@ -102,8 +102,14 @@ class Models:
         ModelError: A model is missing, is of the wrong kind, or does not fit the others.
     """
 
-    def __init__(self, config: RlConfig, bundle: TokenizerBundle, run: Run[RlConfig], checkpoint: Path | None = None):
-        self.config = config
+    def __init__(
+        self,
+        run: Run[RlConfig],
+        bundle: TokenizerBundle,
+        checkpoint: Path | None = None,
+        teacher_prompts: TeacherPrompts | None = None,
+    ):
+        config = run.config
         self.bundle = bundle
         self.format = response_format(bundle.tokenizer, bundle.template)
         self.run = run
@@ -119,7 +125,7 @@ class Models:
         self._start = find_start(config.model.path, config.model.revision)
         policy_path, reference = find_paths(config, bundle)
         self.ends = find_end_tokens(config, bundle, run.say)
-        self.teacher_prompts: TeacherPrompts | None = None  # set by `load_models`, which knows the prompts
+        self.teacher_prompts = teacher_prompts
         critic = find_critic(config, bundle, policy_path)
         self._base: PreTrainedModel | None = None  # with LoRA the policy's, without the adapter; others may read it
         self._initial_policy: nn.Module | None = None  # with LoRA: `_base`, and the adapter to start from
@@ -143,6 +149,10 @@ class Models:
         self.average: Ema | None = None
         if config.models.ema_decay is not None:
             self.average = Ema(self.policy, config.models.ema_decay)
+
+    @property
+    def config(self) -> RlConfig:
+        return self.run.config
 
     @cached_property
     @memory_phase(GENERATION)

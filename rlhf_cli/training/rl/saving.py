@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from rlhf_cli.distributed.checkpoint import CheckpointPart
@@ -19,15 +18,13 @@ class RlCheckpointer(Checkpointer):
 
     Args:
         state: That of a new run. `restore` replaces its content with a checkpoint's.
-        num_extra_policies: Returns how many copies of the policy the stage itself may still write.
 
     Attributes:
         policy_weights: Set by `attach_models`.
     """
 
-    def __init__(self, run: Run[RlConfig], state: RlState, num_extra_policies: Callable[[], int] = int):
+    def __init__(self, run: Run[RlConfig], state: RlState):
         super().__init__(run, state)
-        self._num_extra_policies = num_extra_policies
         self._stage_parts: dict[str, CheckpointPart] = {}
 
     def attach_models(self, models: Models) -> None:
@@ -42,7 +39,7 @@ class RlCheckpointer(Checkpointer):
             part.read(self.resumed_from / name)
 
     def _current_parts(self, models: Models) -> dict[str, CheckpointPart]:
-        with_moments = self._state.is_training or not models.run.config.models.resets_optimizer
+        with_moments = self._state.is_training or not models.config.models.resets_optimizer
         return models.parts(with_moments) | self._stage_parts
 
     def _num_policies(self, models: Models) -> int:
@@ -53,4 +50,6 @@ class RlCheckpointer(Checkpointer):
             count += 2 if self.policy_weights.hold is not None else 4
         if self._state.earlier_best_step is not None:
             count += 1
-        return count + self._num_extra_policies()
+        if models.config.models.saves_every_policy:
+            count += models.config.iterations.num_iterations - self._state.iteration
+        return count

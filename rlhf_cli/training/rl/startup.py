@@ -1,6 +1,13 @@
-"""The steps from a config to a loop that can train, which a stage's `train` takes on all ranks."""
+"""From a composed config to a loop that can train.
+
+`run.config` is the only config. Each `run.resolve` in `start_loop` fills more of its unset options: from the data, from
+the memory plan, and from responses of the initial policy. Only an unset KL coefficient waits for the first rewards.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
@@ -18,7 +25,6 @@ from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
-from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.plan.rl.facts import data_facts
 from rlhf_cli.training.plan.rl.memory import largest_pass
 from rlhf_cli.training.plan.rl.reward_rows import check_reward_models, check_reward_rows
@@ -37,8 +43,9 @@ from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.session import Run
 
 
-def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
+def open_prompts(run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
     """Load the tokenizer and the prompts, and record them in the manifest. All ranks call it."""
+    config = run.config
     bundle = load_policy_bundle(config, run)
     toolbox = open_toolbox(config.environment)
     if toolbox is not None:
@@ -53,44 +60,43 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
     return for_data(bundle, prompts, config), prompts
 
 
-def start_models[ConfigT: RlConfig](
-    config: ConfigT,
-    bundle: TokenizerBundle,
-    prompts: PreparedPrompts,
-    state: RlState,
-    checkpointer: RlCheckpointer,
+def start_loop[ConfigT: RlConfig, StateT: RlState, LoopT](
     run: Run[ConfigT],
-) -> tuple[ConfigT, SampleGenerator]:
-    """Restore the state, plan the memory, and load and try the models.
-
-    Returns:
-        The config to train with, and the generator of responses.
-    """
-    checkpoint = checkpointer.restore()
-    longest = longest_context(config, prompts)
-    facts = data_facts(config, bundle.template.name, bundle, len(prompts.train))
-    config = with_epochs(run.resolve(Phase.DATA, facts), len(prompts.train))
-    run.say(describe_epochs(config, len(prompts.train)))
-    planned = plan_memory(config, bundle, prompts, run, checkpointer.resumed_from is not None)
-    models = load_models(planned, bundle, prompts, checkpointer, run)
-    prepare_rewards(models, prompts, state)
-    generator = open_generator(models, prompts)
-    config = try_models(generator, longest, run)
-    forget_regraded_scores(state, checkpoint, config, run)
-    return config, generator
-
-
-def load_models(
-    config: RlConfig,
     bundle: TokenizerBundle,
     prompts: PreparedPrompts,
-    checkpointer: RlCheckpointer,
-    run: Run[RlConfig],
+    state: StateT,
+    make_loop: Callable[[Run[ConfigT], StateT, SampleGenerator, PreparedPrompts, RlCheckpointer], LoopT],
+) -> LoopT:
+    """Resolve `run.config`, load the models, resume any checkpoint, and return the loop. All ranks call it.
+
+    Args:
+        state: That of a new run. A checkpoint replaces its content.
+        make_loop: `IterationLoop` or a subclass.
+    """
+    checkpointer = RlCheckpointer(run, state)
+    checkpoint = checkpointer.restore()
+    longest = longest_context(run.config, prompts)
+    run.resolve(Phase.DATA, data_facts(run.config, bundle.template.name, bundle, len(prompts.train)))
+    plan_memory(run, bundle, prompts, is_resumed=checkpoint is not None)
+    models = _load_models(run, bundle, prompts, checkpoint)
+    checkpointer.attach_models(models)
+    _prepare_rewards(models, prompts, state)
+    terms = Terms.of(run.config)._replace(context_length=models.positions)
+    episodes = open_episodes(run.config.environment, bundle.tokenizer, bundle.template, run.config.train.seed, terms)
+    generator = SampleGenerator(models, prompts.train, episodes)
+    _try_models(generator, longest)
+    forget_regraded_scores(state, checkpoint, run.config, run)
+    return make_loop(run, state, generator, prompts, checkpointer)
+
+
+def _load_models(
+    run: Run[RlConfig], bundle: TokenizerBundle, prompts: PreparedPrompts, checkpoint: Path | None
 ) -> Models:
-    """Load all models, with the checkpoint's weights if the run resumes. Checks that need no model come first."""
+    """Load all models. Checks that need no model come first."""
+    config = run.config
     for name, verdict in stored_verdicts(config.reward):
         run.detail(f"reward {name}: {verdict}")
-    is_resumed = checkpointer.resumed_from is not None
+    is_resumed = checkpoint is not None
     from_main(lambda: check_reward_rows(config, prompts, is_resumed))
     from_main(lambda: check_reward_models(config, prompts, longest_context(config, prompts), is_resumed))
     teacher_prompts = open_teacher_prompts(config, bundle, prompts, conventions_of(run))
@@ -98,19 +104,16 @@ def load_models(
     check_functions(config.reward)
     fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
     with memory_phase(LOADING):
-        models = Models(config, bundle, run, checkpointer.resumed_from)
-    models.teacher_prompts = teacher_prompts
-    checkpointer.attach_models(models)
-    return models
+        return Models(run, bundle, checkpoint, teacher_prompts)
 
 
-def prepare_rewards(models: Models, prompts: PreparedPrompts, state: RlState) -> None:
+def _prepare_rewards(models: Models, prompts: PreparedPrompts, state: RlState) -> None:
     """Describe the reward sources, check them against the prompts, and let them read the progress of training."""
     run = models.run
-    has_episodes = models.config.environment.is_enabled
+    has_episodes = run.config.environment.is_enabled
 
     def trainer_state() -> TrainerState:
-        return TrainerState(state.iteration, models.config.iterations.num_iterations, state.cursor / len(prompts.train))
+        return TrainerState(state.iteration, run.config.iterations.num_iterations, state.cursor / len(prompts.train))
 
     require_cell_types(run, prompts.info, models.rewards.sources)
     models.rewards.expect_data(prompts.info, models.bundle.has_images)
@@ -120,30 +123,16 @@ def prepare_rewards(models: Models, prompts: PreparedPrompts, state: RlState) ->
     models.rewards.bind(run.run_dir, run.ranks.rank, trainer_state)
 
 
-def open_generator(models: Models, prompts: PreparedPrompts) -> SampleGenerator:
-    """Return the generator of responses, with the run's tools or agent if it has any."""
-    config = models.config
-    bundle = models.bundle
-    terms = Terms.of(config)._replace(context_length=models.positions)
-    episodes = open_episodes(config.environment, bundle.tokenizer, bundle.template, config.train.seed, terms)
-    return SampleGenerator(models, prompts.train, episodes)
-
-
-def try_models[ConfigT: RlConfig](generator: SampleGenerator, longest: int, run: Run[ConfigT]) -> ConfigT:
-    """Try the largest training pass, and generate responses to choose their maximum length if that is unset.
-
-    Returns:
-        The config to train with.
-    """
+def _try_models(generator: SampleGenerator, longest: int) -> None:
+    """Try the largest training pass, and generate responses to choose their maximum length if that is unset."""
     models = generator.models
-    planned = models.config
-    size = largest_pass(planned, longest + planned.generation.max_new_tokens)
-    try_largest_pass(models.trained, size, run, per_token=True)
-    num_responses = planned.iterations.num_iterations * planned.iterations.num_responses
-    config = run.resolve(Phase.POLICY, trial_facts(run, models.format, num_responses, generator.try_policy))
-    note_short_limit(planned.generation.max_new_tokens, config.generation.max_new_tokens)
-    models.config = config
+    run = models.run
+    room = run.config.generation.max_new_tokens
+    try_largest_pass(models.trained, largest_pass(run.config, longest + room), run, per_token=True)
+    num_responses = run.config.iterations.num_iterations * run.config.iterations.num_responses
+    run.resolve(Phase.POLICY, trial_facts(run, models.format, num_responses, generator.try_policy))
+    limit = run.config.generation.max_new_tokens
+    note_short_limit(room, limit)
     for source in models.rewards.sources:
         if isinstance(source, ModelSource):  # its passes keep to the planned memory, even if it has more tokens
-            source.row_tokens = longest + config.generation.max_new_tokens
-    return config
+            source.row_tokens = longest + limit

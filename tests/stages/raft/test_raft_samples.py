@@ -165,13 +165,11 @@ def test_a_wrong_answer_that_a_second_source_prefers_gives_way_to_a_correct_one(
 
 def test_alarms_monitor_the_reward_without_the_kl_penalty():
     settings = config(kl_coef=1.0)
-    loop = mock.Mock(state=RlState(""))
+    loop = mock.Mock(state=RlState(""), config=settings)
     loop.models = SimpleNamespace(
         bundle=SimpleNamespace(tokenizer=LETTERS, template=mock.Mock()), vocab_size=len(LETTERS)
     )
-    report_iteration(
-        settings, loop, selected(settings, TEXTS, REWARDS, [26.0] * 6)[0], {"perf/rollout_tokens_per_s": 1}
-    )
+    report_iteration(loop, selected(settings, TEXTS, REWARDS, [26.0] * 6)[0], {"perf/rollout_tokens_per_s": 1})
     assert loop.monitor.watch.call_args.args[0]["reward"] == 3.5
 
 

@@ -13,13 +13,12 @@ from rlhf_cli.reporting import model_card
 from rlhf_cli.training.rl.evaluation.delivery import Delivery
 from rlhf_cli.training.rl.evaluation.held_out import update_stored_values
 from rlhf_cli.training.rl.evaluation.outcome import choose_outcome
-from rlhf_cli.training.rl.loop import IterationLoop
 from tests.support.monitored import evaluate, monitor_of
 
 
 def evaluated(rewards, stage="ppo", **options):
     """A loop after evaluations with these rewards: a list by prompt, or one for 8 prompts. None is logged as 0."""
-    loop = object.__new__(IterationLoop)
+    loop = SimpleNamespace()
     loop.monitor = monitor_of(stage, [{"type": "math"}], **options)
     loop.config = loop.monitor.config
     loop.state = loop.monitor.state

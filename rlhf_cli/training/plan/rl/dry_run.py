@@ -195,9 +195,11 @@ def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
 
 
 def plan_memory[ConfigT: RlConfig](
-    config: ConfigT, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run[ConfigT], is_resumed: bool
-) -> ConfigT:
-    """Return the config with its generation engine, its planned lengths and its memory plan; see `plan_run`."""
+    run: Run[ConfigT], bundle: TokenizerBundle, prompts: PreparedPrompts, is_resumed: bool
+) -> None:
+    """Put the iterations, the engine, the planned lengths and the memory plan into `run.config`; see `plan_run`."""
+    config = with_epochs(run.config, len(prompts.train))
+    run.say(describe_epochs(config, len(prompts.train)))
     longest = longest_context(config, prompts)
     config = with_micro_batch(config, run.ranks.world_size)
     node_ranks = count_node_ranks()
@@ -218,10 +220,9 @@ def plan_memory[ConfigT: RlConfig](
     config = with_engine(config, engine)
     config = with_planned_lengths(config, run.automatic, bundle, prompts.train[0], longest, is_resumed, fits)
     run.automatic.supply(room_facts(config, is_resumed))
-    planned = plan_run(config, run, partial(open_workload, config))
+    plan_run(config, run, partial(open_workload, config))
     for line in lines:
-        run.say(line if planned.generation.engine == engine else f"generation.engine=auto: {NO_ROOM_FOR_VLLM}")
-    return planned
+        run.say(line if run.config.generation.engine == engine else f"generation.engine=auto: {NO_ROOM_FOR_VLLM}")
 
 
 def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
