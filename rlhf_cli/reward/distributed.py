@@ -45,7 +45,7 @@ def score_on_all_ranks(
         skipped: The sources that are not touched. Their scores are NaN unless they are known.
     """
     called = [pair for pair in zip(rewards.sources, rewards.config.sources, strict=True) if pair[0].name not in skipped]
-    judges = [source for source, settings in called if settings.type == "judge"]
+    judges = [source for source, settings in called if settings.kind.is_central]
     models = [source for source, settings in called if settings.is_model]
     others = [source for source, _ in called if source not in (*judges, *models)]
     by_source = {source.name: torch.full((len(texts),), torch.nan, dtype=torch.float64) for source in rewards.sources}
@@ -111,7 +111,7 @@ def _in_whole_groups(texts: Sequence[ScoredText], indices: list[int]) -> list[li
 
 def total_metrics(rewards: Rewards) -> dict[str, float]:
     """The sources' metrics over all ranks, for `rlhf score`. Must be called on all ranks."""
-    if not rewards.has_judge:  # each rank has scored parts of its own
+    if not rewards.has_central_source:  # each rank has scored parts of its own
         by_rank = gather_objects(dict(rewards.stats))
         rewards.stats.clear()
         for stats in by_rank:

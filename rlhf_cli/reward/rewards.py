@@ -90,9 +90,9 @@ class Rewards:
                 rewards.check_references(map(prompt_text, prompts))
 
     @property
-    def has_judge(self) -> bool:
+    def has_central_source(self) -> bool:
         """Whether all ranks must score the same texts together, with `reward.distributed.score_on_all_ranks`."""
-        return any(source.type == "judge" for source in self.config.sources)
+        return any(source.kind.is_central for source in self.config.sources)
 
     def score(self, texts: Sequence[ScoredText], progress: Progress = lambda scored: None) -> Scores:
         """Score N texts in this process. Each source reports to `progress`, so it counts to N * len(sources)."""

@@ -345,7 +345,7 @@ def weighted_sum(
     for source, (name, values) in zip(plan.sources, by_source.items(), strict=True):
         if name in excluded:
             values = values.masked_fill(excluded[name], 0.0)
-        is_needed = source.weight and (source.type == "judge" or source.is_model)
+        is_needed = source.weight and source.kind.is_learned
         total += source.weight * (values if is_needed else values.nan_to_num(0.0))
     needed = list(compress(by_source.values(), deciding_sources(plan.sources)))
     return total.masked_fill(torch.stack(needed).isnan().all(0), math.nan) if needed else total

@@ -48,7 +48,7 @@ def _trains_on_given_responses(config: Any) -> bool:
 
 
 def _has_judge(config: Any) -> bool:
-    return any(source.type == "judge" and not source.held_out_only for source in config.reward.sources)
+    return any(source.kind.is_metered and not source.held_out_only for source in config.reward.sources)
 
 
 # --- from the config

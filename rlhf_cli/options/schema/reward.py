@@ -227,8 +227,10 @@ class RewardSourceConfig(Options):
             yield Problem("function", f"{self.function!r} is not a dotted name; {advice}")
         if self.held_out_only:
             yield from self._check_held_out_only()
-        if self.type == "judge":
-            yield from self._check_judge()
+        if self.kind.reads("mode") and self.mode == "rank":
+            yield from self._check_ranking()
+        if self.kind.reads("price"):
+            yield from check_price(self.price)
         if self.url and (wrong := wrong_with_url(self.url)):
             yield Problem("url", wrong)
         yield from check_headers(self.headers_env)
@@ -241,14 +243,11 @@ class RewardSourceConfig(Options):
         if self.mode == "rank":
             yield Problem("mode", "rank needs several responses to a prompt, but evaluations have one; use score")
 
-    def _check_judge(self) -> Iterator[Problem]:
-        if self.mode == "rank" and self.opponents is not None and self.opponents % 2:
+    def _check_ranking(self) -> Iterator[Problem]:
+        if self.opponents is not None and self.opponents % 2:
             yield Problem("opponents", f"got {self.opponents}; allowed: an even number")
-        if self.mode == "rank" and self.prompt is not None:
-            yield from self._check_prompt(self.prompt)
-        yield from check_price(self.price)
-
-    def _check_prompt(self, prompt: str) -> Iterator[Problem]:
+        if (prompt := self.prompt) is None:
+            return
         needed = ["{prompt}", "{a}", "{b}", "{rubric}", *(["{reference}"] if self.use_reference else [])]
         if missing := [name for name in needed if name not in prompt]:
             yield Problem("prompt", f"lacks {' and '.join(missing)}; the judge sees only what is inserted there")

@@ -64,8 +64,8 @@ def _switched_off(source: Any) -> dict[str, str]:
         missing |= dict.fromkeys(("images", "processor_kwargs"), "sees: dialogue")
     elif source.is_model and source.images == "ignore":
         missing["processor_kwargs"] = "images: read"
-    if source.type == "judge" and source.mode != "rank":
+    if source.kind.reads("mode") and source.mode != "rank":
         missing |= dict.fromkeys(("opponents", "prompt"), "mode: rank")
-    if source.type == "judge" and not source.use_reference:
+    if source.kind.reads("use_reference") and not source.use_reference:
         missing["reference"] = "use_reference: true"
     return missing

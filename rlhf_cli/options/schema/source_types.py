@@ -21,13 +21,17 @@ class SourceType(NamedTuple):
         grading: Raise it when the type scores the same response differently. Stored scores are then not reused.
         path_kind: What the option `path` names.
         is_model: Each rank loads its weights.
-        is_learned: Its score is a model's opinion, whose errors a policy can exploit.
+        is_learned: Its score is a model's opinion, whose errors a policy can exploit. A missing one is unknown, not 0.
         is_local: It sends no requests, so a dry run may try it.
         is_verifier: It checks whether a task is solved.
         is_bounded: Its scores are from 0 to 1.
         is_batched: It reads reward.batch_size.
         is_slow: Scoring gains more from running during generation than the next generation would.
         compares: It may compare the responses to a prompt, so it needs whole groups.
+        is_central: Only rank 0 calls it, with whole groups. Its `score` takes `is_part`, if more of a batch follows.
+        is_metered: Each score takes a request that may cost money, so no rule enlarges its batches.
+        stores_scores: It keeps each score itself, and asks again for the missing ones.
+        may_fail: A score may be missing for every response to a row that it applies to, because of those responses.
         has_workers: It scores in other processes of the node, which can run during generation.
         may_use_gpu: vLLM has to release its memory for it.
     """
@@ -47,6 +51,10 @@ class SourceType(NamedTuple):
     is_batched: bool = False
     is_slow: bool = False
     compares: bool = False
+    is_central: bool = False
+    is_metered: bool = False
+    stores_scores: bool = False
+    may_fail: bool = False
     has_workers: bool = False
     may_use_gpu: bool = False
 
@@ -140,6 +148,10 @@ SOURCE_TYPES = {
         is_bounded=True,
         is_slow=True,
         compares=True,
+        is_central=True,
+        is_metered=True,
+        stores_scores=True,
+        may_fail=True,
     ),
     "environment": SourceType(
         "get_reward() of environment.factory, which is added with weight 1 unless it is listed, or the number that"

@@ -56,7 +56,6 @@ from rlhf_cli.reward.judge.pairs import (
     usage,
 )
 from rlhf_cli.reward.judge.position import BothOrders, position_bias
-from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limit
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
@@ -107,7 +106,6 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     sources = check_rewards(config, questions).sources
     from_main(lambda: check_reward_models(config, questions))
     require_cell_types(run, questions.info, sources)
-    judges = [source for source in sources if isinstance(source, JudgeSource)]
     preferences = from_main(lambda: annotated_pairs(config))
     processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
     sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say, processors=processors))
@@ -117,7 +115,7 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     try:
         generate_all(run, config, candidates, sampling)
         if run.ranks.is_main:
-            show_inputs(run.display, EXAMPLE, model_inputs(config, judges, candidates), is_detail=True)
+            show_inputs(run.display, EXAMPLE, model_inputs(config, sources, candidates), is_detail=True)
         score_all(run, config, candidates)
         judged = judge_all(run, config, candidates, preferences)
     except StopRequested:
@@ -334,7 +332,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
         grading.append(modes)
     for candidate in candidates:
         score = partial(score_texts, run, rewards, candidate.texts)
-        if any(source.type == "judge" for source in config.reward.sources):
+        if any(source.kind.stores_scores for source in config.reward.sources):
             scored = score()  # its verdicts are stored one by one, and the missing ones are requested again
         else:
             scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading], score)

@@ -72,6 +72,6 @@ def _graded_prompts(sources: Sequence[RewardSourceConfig], measure: str, candida
     texts = candidates[0].texts[:: len(candidates[0].texts) // len(is_graded)]
     for source, name, decides in zip(sources, source_names(sources), deciding_sources(sources), strict=True):
         is_included = measure == f"{REWARD}/{name}" if "/" in measure else decides
-        if source.type == "judge" and is_included:
+        if source.kind.may_fail and is_included:
             is_graded |= [applies(source, text) for text in texts]
     return np.asarray(is_graded)

@@ -145,7 +145,7 @@ def score_parts(
 ) -> None:
     """Score this rank's parts that are not written yet. Raises StopRequested on all ranks when one is asked to stop."""
     ranks = run.ranks
-    together = rewards.has_judge  # all ranks then work on every part
+    together = rewards.has_central_source  # all ranks then work on every part
     written = broadcast_object(set(parts.glob("part_*.jsonl")))
     mine = range(ranks.rank, len(survey.starts), ranks.world_size)
     scored_here = range(len(survey.starts)) if together else mine
