@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
-from typing import Any, NamedTuple
+from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -36,19 +36,15 @@ from rlhf_cli.ops.losses import (
 from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.training.plan import supervised as plan
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows, with_chosen_loss
 from rlhf_cli.training.run.session import Run, as_rank
 from rlhf_cli.training.supervised.evaluation import (
     RewardEvaluation,
     evaluate_comparisons,
-    record_evaluation,
-    recorded_report,
 )
-from rlhf_cli.training.supervised.loop import Objective, StepData, plan_steps
+from rlhf_cli.training.supervised.loop import StepData
+from rlhf_cli.training.supervised.preference import ImplicitRewardObjective
 from rlhf_cli.training.supervised.reference import reference_logprobs
-from rlhf_cli.training.supervised.responses import policy_reader, sequence_ranks, sequence_weights
-from rlhf_cli.training.supervised.row_prompts import held_out_units
-from rlhf_cli.training.supervised.samples import SampleWriter, preference_samples
+from rlhf_cli.training.supervised.responses import sequence_ranks, sequence_weights
 from rlhf_cli.training.supervised.train import prepare_run, prepare_tax_text, train_model
 
 # The metrics of `evaluate_comparisons` that are logged, and the names that dashboards know them by.
@@ -211,7 +207,7 @@ class PreferenceLoss:
         return output
 
 
-class PreferenceObjective(Objective):
+class PreferenceObjective(ImplicitRewardObjective):
     """A preference loss, averaged over each prompt's pairs, plus `dpo.sft_coef` times the best responses' SFT loss."""
 
     shown: Mapping[str, str] = {"margin": "rewards/margins", "accuracy": "rewards/accuracies"}
@@ -226,21 +222,9 @@ class PreferenceObjective(Objective):
         run: Run[DpoConfig],
         engine: Engine,
     ):
-        """Must be called on all ranks.
-
-        Args:
-            reference: The result of `reference_logprobs`; empty for a loss without a reference.
-        """
+        super().__init__(config, config.dpo.share_prompts, data, reference, bundle, run, engine)
         self.settings = config.dpo
         self.preference_loss = preference_loss
-        self.data = data
-        self.reference = reference
-        self.bundle = bundle
-        self.run = run
-        self.schedule, self.total_steps = plan_steps(data.train, config.train)
-        self.reader = policy_reader(engine, data, config.train, config.dpo.share_prompts, bundle, run)
-        self.evaluates_first = not reference  # with a reference, all rewards start at 0
-        self.samples: SampleWriter = preference_samples(config, data, bundle, run)
 
     def step_data(self, step: int) -> StepData:
         rows = self.schedule.rows(step)
@@ -269,32 +253,10 @@ class PreferenceObjective(Objective):
             **{name: mean * stats.num for name, mean in loss_metrics.items()},
         }
 
-    def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
-        metrics = {}
-        if self.data.eval is not None:
-            self.run.announce("evaluating")
-            metrics = record_evaluation(self._evaluate(engine, self.data.eval), step, self.bundle, self.run)
-        return metrics | self.samples.write(engine, step)
-
-    def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
-        return {} if self.data.eval is None else recorded_report(step, self.run)
-
-    def probe(self, engine: Engine) -> list[float]:
-        rows = probe_rows(self.data.train.repeats)
-        return self.reader.measure_logprobs(engine, self.data.train, rows, stoppable=False).tolist()
-
-    def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
-        rows = probe_rows(self.data.train.repeats)
+    def _sides(self, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         ranks_by_row = sequence_ranks(self.data.train, rows)
         is_chosen = np.concatenate([ranks == ranks.min() for ranks in ranks_by_row])
-        is_rejected = np.concatenate([ranks == ranks.max() for ranks in ranks_by_row])
-        uniform = self.reader.uniform_logprobs(self.data.train, rows, len(self.bundle.tokenizer))
-        movement = preference_movement(after - before, is_chosen, is_rejected)
-        return with_chosen_loss(movement, before[is_chosen], after[is_chosen], uniform[is_chosen])
-
-    @cached_property
-    def _units(self) -> np.ndarray:
-        return held_out_units(self.data).units
+        return is_chosen, np.concatenate([ranks == ranks.max() for ranks in ranks_by_row])
 
     def _responses(self, engine: Engine, batch: GroupBatch, split: str) -> Responses:
         """Run the policy on a batch of the split "train" or "eval"."""

@@ -11,8 +11,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from functools import cached_property, partial
-from typing import Any
+from functools import partial
 
 import numpy as np
 import torch
@@ -30,14 +29,13 @@ from rlhf_cli.ops.losses import at_least_fp32
 from rlhf_cli.options.schema import KtoConfig
 from rlhf_cli.training.plan import supervised as plan
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.movement import Movement, preference_movement, probe_rows, with_chosen_loss
 from rlhf_cli.training.run.session import Run, as_rank
-from rlhf_cli.training.supervised.evaluation import RewardEvaluation, record_evaluation, recorded_report
-from rlhf_cli.training.supervised.loop import Objective, StepData, plan_steps
+from rlhf_cli.training.supervised.evaluation import RewardEvaluation
+from rlhf_cli.training.supervised.loop import StepData, plan_steps
+from rlhf_cli.training.supervised.preference import ImplicitRewardObjective
 from rlhf_cli.training.supervised.reference import reference_logprobs
-from rlhf_cli.training.supervised.responses import policy_reader, sequence_ranks, sequence_weights
-from rlhf_cli.training.supervised.row_prompts import held_out_units
-from rlhf_cli.training.supervised.samples import SampleWriter, image_column, preference_samples
+from rlhf_cli.training.supervised.responses import sequence_ranks, sequence_weights
+from rlhf_cli.training.supervised.samples import image_column
 from rlhf_cli.training.supervised.train import prepare_run, prepare_tax_text, train_model
 
 TRAIN_MISMATCHES = "train_mismatches"
@@ -73,7 +71,7 @@ def plan_mismatches(config: KtoConfig, data: PreparedComparisons) -> dict[str, M
     return mismatches
 
 
-class FeedbackObjective(Objective):
+class FeedbackObjective(ImplicitRewardObjective):
     """KTO's loss, averaged over the responses of a step."""
 
     shown: Mapping[str, str] = {"margin": "rewards/margins", "KL": "kl"}
@@ -88,21 +86,10 @@ class FeedbackObjective(Objective):
         run: Run[KtoConfig],
         engine: Engine,
     ):
-        """Must be called on all ranks.
-
-        Args:
-            mismatches: The result of `plan_mismatches`.
-            reference: The result of `reference_logprobs`, which includes the mismatches.
-        """
+        """`mismatches` is the result of `plan_mismatches`, which `reference` includes."""
+        super().__init__(config, config.kto.share_prompts, data, reference, bundle, run, engine)
         self.settings = config.kto
-        self.data = data
         self.mismatches = mismatches
-        self.reference = reference
-        self.bundle = bundle
-        self.run = run
-        self.schedule, self.total_steps = plan_steps(data.train, config.train)
-        self.reader = policy_reader(engine, data, config.train, config.kto.share_prompts, bundle, run)
-        self.samples: SampleWriter = preference_samples(config, data, bundle, run)
         self._step_kl = 0.0
         # The loop divides metrics by the step's rows. These factors make them means over each label's responses.
         self._metric_scales: dict[str, float] = {}
@@ -113,8 +100,7 @@ class FeedbackObjective(Objective):
 
     def begin_step(self, engine: Engine, step: int) -> dict[str, float]:
         rows = self.schedule.rows(step)
-        is_desirable = self._is_desirable(rows)
-        counts = {"chosen": is_desirable.sum(), "rejected": (~is_desirable).sum()}
+        counts = dict(zip(("chosen", "rejected"), map(np.count_nonzero, self._sides(rows)), strict=True))
         self._metric_scales = {side: len(rows) / int(count) for side, count in counts.items() if count}
         self._step_kl = self._estimate_kl(engine, TRAIN_MISMATCHES, step, stoppable=False)
         return {"kl": self._step_kl}
@@ -134,34 +120,9 @@ class FeedbackObjective(Objective):
             sums["rewards/margins"] = sums["rewards/chosen"] - sums["rewards/rejected"]
         return sums
 
-    def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
-        metrics = {}
-        if self.data.eval is not None:
-            self.run.announce("evaluating")
-            metrics = record_evaluation(self._evaluate(engine, self.data.eval), step, self.bundle, self.run)
-        return metrics | self.samples.write(engine, step)
-
-    def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
-        return {} if self.data.eval is None else recorded_report(step, self.run)
-
-    def probe(self, engine: Engine) -> list[float]:
-        rows = probe_rows(self.data.train.repeats)
-        return self.reader.measure_logprobs(engine, self.data.train, rows, stoppable=False).tolist()
-
-    def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
-        rows = probe_rows(self.data.train.repeats)
-        is_desirable = self._is_desirable(rows)
-        uniform = self.reader.uniform_logprobs(self.data.train, rows, len(self.bundle.tokenizer))
-        movement = preference_movement(after - before, is_desirable, ~is_desirable)
-        return with_chosen_loss(movement, before[is_desirable], after[is_desirable], uniform[is_desirable])
-
-    @cached_property
-    def _units(self) -> np.ndarray:
-        return held_out_units(self.data).units
-
-    def _is_desirable(self, rows: np.ndarray) -> np.ndarray:
-        """Return the label of each response in these training rows, shape (S,)."""
-        return np.asarray(np.concatenate(sequence_ranks(self.data.train, rows)) == DESIRABLE)
+    def _sides(self, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        is_desirable = np.concatenate(sequence_ranks(self.data.train, rows)) == DESIRABLE
+        return is_desirable, ~is_desirable
 
     def _rewards(self, logprobs: Tensor, batch: GroupBatch, split: str) -> Tensor:
         """Return the implicit rewards (S,) for the log-probabilities (S,) of a batch of the split "train" or "eval"."""

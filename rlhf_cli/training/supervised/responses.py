@@ -130,10 +130,6 @@ class ResponseReader:
         sums = [part.sum() for part in token_logprobs.split(batch.counts)]
         return torch.stack(sums) if sums else token_logprobs
 
-    def uniform_logprobs(self, source: ComparisonRows, rows: np.ndarray, vocab_size: int) -> np.ndarray:
-        """Return the log-probabilities of the responses if all tokens are equally likely, shape (S,)."""
-        return -np.log(vocab_size) * np.array(self.collate(source, rows.tolist()).counts)
-
     def measure_logprobs(
         self, model: Model, source: ComparisonRows, rows: np.ndarray | None = None, stoppable: bool = True
     ) -> np.ndarray:

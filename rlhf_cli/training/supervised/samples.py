@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,16 +11,15 @@ import numpy as np
 
 from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.common.notices import notify
-from rlhf_cli.data.arrays import ComparisonRows, Tokens
+from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.kept_images import with_kept_images
-from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Response
 from rlhf_cli.distributed.engine import Engine, gathered_for_generation, has_room_to_gather
 from rlhf_cli.distributed.ranks import GENERATION, broadcast_object, gather_objects, memory_phase
-from rlhf_cli.options.schema import GenerationConfig, PreferenceConfig
+from rlhf_cli.options.schema import GenerationConfig
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, shown_text
@@ -176,22 +175,6 @@ class SampleWriter:
 
         path = self._path(step)
         return read_rows(path, is_sample)[0] if self.prompts and path.is_file() else []
-
-
-def preference_samples(
-    config: PreferenceConfig, data: PreparedComparisons, bundle: TokenizerBundle, run: Run
-) -> SampleWriter:
-    """Create the writer of a policy that is trained on implicit rewards, which can make its responses endless."""
-    sequences = _best_sequences(data.train if data.eval is None else data.eval)
-    is_held_out = data.eval is not None
-    return SampleWriter(config.generation, config.train.seed, bundle, run, sequences, is_held_out, checks_endings=True)
-
-
-def _best_sequences(rows: ComparisonRows) -> Iterator[tuple[Tokens, Images]]:
-    """Yield each row's prompt with its best response."""
-    for row in range(len(rows)):
-        best = min(rows.sequences(row), key=lambda sequence: rows.ranks[sequence])
-        yield rows.tokens_of(best), rows.images_of(row)
 
 
 def image_column(images: Images) -> dict[str, list[str]]:
