@@ -52,11 +52,12 @@ class OptimConfig(Options):
 
 @dataclass
 class SupervisedOptimConfig(OptimConfig):
-    lr: FloatOrAuto = opt(
-        UnsetFloat(2e-5),
-        "peak learning rate",
-        gt=0,
-    )
+    lr: FloatOrAuto = opt(UnsetFloat(2e-5), "peak learning rate", gt=0)
+
+
+@dataclass
+class PolicyOptimConfig(OptimConfig):
+    lr: FloatOrAuto = opt(UnsetFloat(0.0), "peak learning rate", gt=0)
 
 
 @dataclass

@@ -9,6 +9,7 @@ from rlhf_cli.options.schema.data import PromptDataConfig
 from rlhf_cli.options.schema.model import LoadedModelConfig
 from rlhf_cli.options.schema.options import Options, opt, section, unread
 from rlhf_cli.options.schema.reward import RlRewardConfig
+from rlhf_cli.options.schema.sections import PolicyOptimConfig
 from rlhf_cli.options.schema.stages.base import BatchPlan
 from rlhf_cli.options.schema.stages.info import (
     ENTROPY_PANEL,
@@ -20,7 +21,7 @@ from rlhf_cli.options.schema.stages.info import (
     StageInfo,
     When,
 )
-from rlhf_cli.options.schema.stages.rl import UNSCORED, IterationPlan, ModelPlan, PpoOptimConfig, RlConfig
+from rlhf_cli.options.schema.stages.rl import UNSCORED, IterationPlan, ModelPlan, RlConfig
 
 
 @dataclass
@@ -85,7 +86,7 @@ class DistillConfig(RlConfig):
     stage: Literal["distill"] = opt("distill", "the stage this config is for")
     model: LoadedModelConfig = section(LoadedModelConfig, "the student to start from")
     data: PromptDataConfig = section(PromptDataConfig, "prompts; with distill.responses=data, rows as for SFT")
-    optim: PpoOptimConfig = section(PpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
+    optim: PolicyOptimConfig = section(PolicyOptimConfig, "optimizer (AdamW) and learning rate schedule")
     reward: RlRewardConfig = section(RlRewardConfig, "rewards of held-out responses, which are only reported")
     distill: DistillMethodConfig = section(DistillMethodConfig, "the teacher, the loss and the length of the run")
 

@@ -23,6 +23,7 @@ from rlhf_cli.options.schema.options import (
     unread,
 )
 from rlhf_cli.options.schema.reward import PpoRewardConfig, ScorePlan, check_missing_eos
+from rlhf_cli.options.schema.sections import PolicyOptimConfig
 from rlhf_cli.options.schema.stages.base import BatchPlan
 from rlhf_cli.options.schema.stages.info import (
     CONTINUED,
@@ -39,7 +40,6 @@ from rlhf_cli.options.schema.stages.rl import (
     UNSCORED,
     IterationPlan,
     ModelPlan,
-    PpoOptimConfig,
     PtxConfig,
     RlTrainConfig,
     SelectionPlan,
@@ -341,7 +341,7 @@ class PpoConfig(RewardMaximizingConfig):
     stage: Literal["ppo"] = opt("ppo", "the stage this config is for")
     lora: LoraConfig = section(LoraConfig, "LoRA adapters for the policy and, if there is one, the critic")
     reward: PpoRewardConfig = section(PpoRewardConfig, "reward sources and rules")
-    optim: PpoOptimConfig = section(PpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
+    optim: PolicyOptimConfig = section(PolicyOptimConfig, "optimizer (AdamW) and learning rate schedule")
     train: PpoTrainConfig = section(PpoTrainConfig, "micro-batches, evaluation and checkpoint intervals")
     ppo: PpoMethodConfig = section(PpoMethodConfig, "rollouts, advantages and the policy update")
 

@@ -7,7 +7,7 @@ from typing import Literal
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.options import FloatOrAuto, IntOrAuto, UnsetFloat, UnsetInt, opt, section, unread
 from rlhf_cli.options.schema.reward import MOMENTS_HELP, RlRewardConfig, RuleConfig, ScorePlan
-from rlhf_cli.options.schema.sections import OptimConfig
+from rlhf_cli.options.schema.sections import SupervisedOptimConfig
 from rlhf_cli.options.schema.stages.base import BatchPlan
 from rlhf_cli.options.schema.stages.info import INPUT_OPTIONS, RL_OPTIONS, RL_PANELS, Panel, StageInfo, When
 from rlhf_cli.options.schema.stages.rl import UNSCORED, IterationPlan, ModelPlan, RlTrainConfig, SelectionPlan
@@ -142,15 +142,6 @@ class RaftRewardConfig(RlRewardConfig):
 
 
 @dataclass
-class RaftOptimConfig(OptimConfig):
-    lr: FloatOrAuto = opt(
-        UnsetFloat(2e-5),
-        "peak learning rate",
-        gt=0,
-    )
-
-
-@dataclass
 class RaftTrainConfig(RlTrainConfig):
     global_batch_size: int = opt(64, "responses per optimizer step, over all ranks", ge=1)
     eval_every: int = opt(1, "iterations between evaluations; 0 = only at the start and at the end", ge=0)
@@ -170,7 +161,7 @@ class RaftConfig(RewardMaximizingConfig):
         RaftRewardConfig,
         "reward sources and rules; without sources, responses are ranked by their mean log-probability",
     )
-    optim: RaftOptimConfig = section(RaftOptimConfig, "optimizer (AdamW) and learning rate schedule")
+    optim: SupervisedOptimConfig = section(SupervisedOptimConfig, "optimizer (AdamW) and learning rate schedule")
     raft: RaftMethodConfig = section(RaftMethodConfig, "response selection and fine-tuning")
     train: RaftTrainConfig = section(RaftTrainConfig, "batch sizes, evaluation and checkpoint intervals")
 

@@ -12,11 +12,9 @@ from rlhf_cli.options.schema.environment import EnvironmentConfig
 from rlhf_cli.options.schema.generation import RolloutConfig, WritingConfig
 from rlhf_cli.options.schema.model import LoadedModelConfig, ModelLoadingConfig
 from rlhf_cli.options.schema.options import (
-    FloatOrAuto,
     IntOrAuto,
     Options,
     Unset,
-    UnsetFloat,
     UnsetInt,
     opt,
     section,
@@ -26,7 +24,6 @@ from rlhf_cli.options.schema.reward import RlRewardConfig, ScorePlan
 from rlhf_cli.options.schema.sections import (
     KEEP_CHECKPOINTS_HELP,
     LoggingConfig,
-    OptimConfig,
     ParallelConfig,
     TaxConfig,
 )
@@ -131,11 +128,6 @@ class RlLoggingConfig(LoggingConfig):
     max_rollouts_mb: float = opt(
         1000.0, "size limit of rollouts/, which has the responses of every iteration; 0 = store none", ge=0
     )
-
-
-@dataclass
-class PpoOptimConfig(OptimConfig):
-    lr: FloatOrAuto = opt(UnsetFloat(0.0), "peak learning rate", gt=0)
 
 
 class IterationPlan(NamedTuple):
@@ -407,11 +399,9 @@ def beyond_vllm(config: GeneratingConfig) -> list[str]:
     is_set = {
         "model.quantization": config.model.quantization != "none",
         "model.trust_remote_code": config.model.trust_remote_code,  # it gets no code from us
+        # It would go on behind a stop string.
+        "generation.min_new_tokens": isinstance(config, RlConfig) and config.generation.min_new_tokens > 0,
     }
-    if isinstance(config, RlConfig):
-        is_set |= {
-            "generation.min_new_tokens": config.generation.min_new_tokens > 0,  # it would go on behind a stop string
-        }
     return [key for key, value in is_set.items() if value]
 
 

@@ -8,8 +8,8 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.data import PreferenceDataConfig, TrainingSourceConfig
 from rlhf_cli.options.schema.generation import GenerationConfig
 from rlhf_cli.options.schema.model import ModelConfig, PolicyModelConfig
-from rlhf_cli.options.schema.options import FloatOrAuto, Options, UnsetFloat, opt, section
-from rlhf_cli.options.schema.sections import SupervisedOptimConfig, TaxConfig, TrainConfig
+from rlhf_cli.options.schema.options import Options, section
+from rlhf_cli.options.schema.sections import PolicyOptimConfig, SupervisedOptimConfig, TaxConfig, TrainConfig
 from rlhf_cli.options.schema.stages.base import BatchPlan, ContextModel, TrainingStageConfig
 
 SHARING_HELP = "compute a prompt once for all its responses, if supported and faster"
@@ -130,21 +130,12 @@ class LanguageModelConfig(SupervisedConfig):
 
 
 @dataclass
-class DpoOptimConfig(SupervisedOptimConfig):
-    lr: FloatOrAuto = opt(
-        UnsetFloat(0.0),
-        "peak learning rate",
-        gt=0,
-    )
-
-
-@dataclass
 class PreferenceConfig(LanguageModelConfig):
     """What DPO and KTO share: a policy is trained on the implicit rewards of given responses."""
 
     model: PolicyModelConfig = section(PolicyModelConfig, "the policy to start from, which is also the reference")
     data: PreferenceDataConfig = section(PreferenceDataConfig, "pairs or rankings")
-    optim: DpoOptimConfig = section(DpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
+    optim: PolicyOptimConfig = section(PolicyOptimConfig, "optimizer (AdamW) and learning rate schedule")
     generation: GenerationConfig = section(
         GenerationConfig, "samples generated before and after training", affects_result=False
     )
