@@ -271,7 +271,8 @@ def plan_dry_run(workload: Workload, config: TrainingConfig, requested: Training
     num_gpus = min(torch.cuda.device_count(), workload.world_size)
     host_bytes = HOST_FRACTION * total_host_bytes() / num_gpus if num_gpus else math.inf
     run_dir = Path(config.run_dir).expanduser() if config.run_dir else None
-    return choose(workload, config, requested, Hardware(fit.planned_gpu_bytes(for_gpu), host_bytes), run_dir)
+    gpu_bytes = fit.gpu_bytes() or (fit.PLANNED_GPUS[-1] if for_gpu else None)
+    return choose(workload, config, requested, Hardware(gpu_bytes, host_bytes), run_dir)
 
 
 def finish_dry_run(

@@ -90,20 +90,13 @@ def step_seconds(
     if deepspeed.zero_stage == 3:  # its hooks take about as long as launching the operations
         per_pass += BLOCK * size.num_blocks + 2 * GATHER * size.total
     num_passes = max(1.0, num_passes)
-    return seconds + num_passes * per_pass + step_offload_seconds(size, num_trained, config, world_size, num_passes)
-
-
-def step_offload_seconds(
-    size: ModelSize, num_trained: int, config: TrainingStageConfig, world_size: int, num_passes: float
-) -> float:
-    """Return the part of `step_seconds` that is due to offloading."""
-    round_trips = 2 * COPY * max(1.0, num_passes)
-    seconds = 0.0
-    if config.deepspeed.offloads("optimizer"):
-        seconds += (round_trips + CPU_ADAM) * num_trained
-    if config.deepspeed.offloads("param"):
-        seconds += round_trips * size.total
-    return seconds / world_size
+    round_trips = 2 * COPY * num_passes
+    offloading = 0.0
+    if deepspeed.offloads("optimizer"):
+        offloading += (round_trips + CPU_ADAM) * num_trained
+    if deepspeed.offloads("param"):
+        offloading += round_trips * size.total
+    return seconds + num_passes * per_pass + offloading / world_size
 
 
 def reading_seconds(size: ModelSize, placement: Placement, world_size: int, tokens: float, num_passes: float) -> float:
@@ -112,13 +105,8 @@ def reading_seconds(size: ModelSize, placement: Placement, world_size: int, toke
     seconds = FORWARD * (TOKEN * size.active * tokens + BLOCK * size.num_blocks * num_passes)
     if placement != "keep":
         seconds += GATHER * size.total * num_passes
-    return seconds + reading_offload_seconds(size, placement, world_size, num_passes)
-
-
-def reading_offload_seconds(size: ModelSize, placement: Placement, world_size: int, num_passes: float) -> float:
-    """Return the part of `reading_seconds` that is due to offloading."""
-    num_copies = {"offload": 1, "stream": max(1.0, num_passes)}.get(placement, 0)
-    return num_copies * COPY * size.total / world_size
+    num_copies = {"offload": 1, "stream": num_passes}.get(placement, 0)
+    return seconds + num_copies * COPY * size.total / world_size
 
 
 def attention_seconds(architecture: PretrainedConfig, length: float) -> float:

@@ -50,11 +50,6 @@ def gpu_bytes() -> int | None:
     return torch.cuda.mem_get_info()[1] if torch.cuda.device_count() else None
 
 
-def planned_gpu_bytes(for_gpu: bool) -> int | None:
-    """The size of the GPUs that a dry run fills: this node's, else the largest usual one. None for a CPU."""
-    return gpu_bytes() or (PLANNED_GPUS[-1] if for_gpu else None)
-
-
 def check_on_all_ranks[ResultT](check: Callable[[int], ResultT], ranks: Ranks) -> ResultT | None:
     """If the ranks have GPUs, call `check` with the smallest GPU's size; see `plan_on_main`."""
     if ranks.device.type != "cuda":

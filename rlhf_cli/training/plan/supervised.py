@@ -33,9 +33,9 @@ from rlhf_cli.options import schedule
 from rlhf_cli.options.automatic.facts import LABEL_TOTALS, LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
 from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schedule import warmup_steps
-from rlhf_cli.options.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
+from rlhf_cli.options.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig, TrainConfig
 from rlhf_cli.options.schema.options import AUTO, Unset
-from rlhf_cli.options.schema.sections import ParallelConfig
+from rlhf_cli.options.schema.stages.rl import RlTrainConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.training.plan import cost, fit, overrides
 from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
@@ -328,24 +328,16 @@ def describe_run(config: SupervisedConfig, workload: SupervisedWorkload) -> Rows
     rows = int(data.train.repeats.sum())
     steps = schedule.num_steps(rows, settings.global_batch_size, settings.epochs, settings.max_steps)
     dtype = workload.dtype
-    packing = _is_packed(config)
     length = workload.rows.length
     needs = workload.training_memory(config)
     disk = workload.disk_needs(config)
-    data_size = settings.data_size(world_size)
-    accumulation = math.ceil(settings.global_batch_size / (settings.micro_batch_size * data_size))
     per_epoch = schedule.steps_per_epoch(rows, settings.global_batch_size)
     what = "sequences" if isinstance(data, PreparedText) else data.kind
     kept = f"{len(data.train)} {what} to train on" + (
         f" ({rows} per epoch with weights)" if rows != len(data.train) else ""
     )
     held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
-    is_exact = accumulation * settings.micro_batch_size * data_size == settings.global_batch_size
-    batch = f"{settings.global_batch_size} rows per step {'=' if is_exact else '<='} {settings.micro_batch_size} {what}"
-    batch += f" x {describe_data_ranks(settings, world_size)} x {accumulation} accumulation"
-    if settings.micro_batch_tokens is not None:
-        batch = f"{settings.global_batch_size} rows per step on {describe_data_ranks(settings, world_size)}"
-        batch += f", in passes of at most {settings.micro_batch_tokens:,} tokens"
+    batch = describe_passes(settings, settings.global_batch_size, "rows", world_size, f" {what}")
     reference: Rows = []
     if config.loads_reference:
         sizes = workload.reference_memory(config)
@@ -353,7 +345,7 @@ def describe_run(config: SupervisedConfig, workload: SupervisedWorkload) -> Rows
     precision = str(dtype).removeprefix("torch.")
     return [
         ("data", f"{kept}, {held_out}, mean {data.train.lengths.mean():.0f} tokens"),
-        ("batch", batch + (", packed into fewer sequences after a check of the model" if packing else "")),
+        ("batch", batch + (", packed into fewer sequences after a check of the model" if _is_packed(config) else "")),
         ("steps", f"{steps} ({per_epoch} per epoch), {warmup_steps(config.optim, steps)} of them warm-up"),
         ("model", f"{needs.total_params:,} parameters, {needs.trainable_params:,} trained, {precision}"),
         *describe_lora(config, workload.architecture),
@@ -400,12 +392,17 @@ def frozen_parameters(architecture: PretrainedConfig) -> tuple[int, int]:
     return count_parameters(shell).total, memory.frozen_live(shell)
 
 
-def describe_data_ranks(train: ParallelConfig, world_size: int) -> str:
-    """The ranks, or the groups of ranks, that each take a micro-batch of their own."""
-    if train.sequence_parallel == 1:
-        return num_ranks(world_size)
+def describe_passes(train: TrainConfig | RlTrainConfig, size: int, unit: str, world_size: int, kind: str = "") -> str:
+    """Say how a step's `size` rows are divided among ranks and passes. `kind` follows the size of a micro-batch."""
     count = train.data_size(world_size)
-    return f"{count} {'group' if count == 1 else 'groups'} of {train.sequence_parallel} ranks"
+    ranks = num_ranks(world_size)
+    if train.sequence_parallel > 1:
+        ranks = f"{count} {'group' if count == 1 else 'groups'} of {train.sequence_parallel} ranks"
+    if isinstance(train.micro_batch_tokens, int):
+        return f"{size} {unit} per step on {ranks}, in passes of at most {train.micro_batch_tokens:,} tokens"
+    accumulation = math.ceil(size / (train.micro_batch_size * count))
+    sign = "=" if accumulation * train.micro_batch_size * count == size else "<="
+    return f"{size} {unit} per step {sign} {train.micro_batch_size}{kind} x {ranks} x {accumulation} accumulation"
 
 
 def describe_sizes(sizes: Mapping[str, int]) -> str:

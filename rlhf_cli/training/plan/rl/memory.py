@@ -18,7 +18,6 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 from functools import cached_property
-from typing import NamedTuple
 
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
@@ -48,16 +47,6 @@ from rlhf_cli.training.run.data.inputs import TokenizerBundle
 # These are keys of `MemoryEstimate.device`.
 GRADIENT_PARTS = ("gradients", "buckets")
 PASS_PARTS = ("gathered", "activations", "head", "vision tower")
-
-
-class FrozenEstimate(NamedTuple):
-    """The reference or a reward model. `num_bytes` are its own weights; if `shared`, it also uses the policy's base."""
-
-    config: PretrainedConfig
-    dtype: torch.dtype
-    num_bytes: int
-    placement: Placement
-    shared: bool
 
 
 class Estimate:
@@ -99,12 +88,13 @@ class Estimate:
         self.on_cpu = not for_gpu
         self.gpu_bytes = gpu_bytes
         self.length = longest_prompt + config.generation.max_new_tokens
+        self._pass_rows = pass_rows(config, self.length)
         self.dtype = planned_dtype(config.model, for_gpu)
         self.is_sharded = config.deepspeed.zero_stage == 3 and world_size > 1
         self.at_rest: dict[str, int] = {}
         self.models: Rows = []
         self.trained: list[tuple[PretrainedConfig, memory.MemoryEstimate]] = []
-        self.frozen: list[FrozenEstimate] = []
+        self.frozen: list[PlannedFrozen] = []
         self.largest_passes: list[LargestPass] = []
         self.planned = planned or find_models(config, bundle, self.dtype)
         for trained in self.planned.trained:
@@ -119,11 +109,16 @@ class Estimate:
         if self.on_cpu:
             self.at_rest["libraries"] = memory.LIBRARIES
         self.host = self._host_bytes()
-        self.checkpoint = self._optimizer_checkpoint_bytes()
-        if config.models.ema_decay is not None:
-            self._add_weight_average()
+        # A checkpoint has the fp32 weights, with Adam's two moments if the run keeps them.
+        num_trained = [needs.trainable_params for _, needs in self.trained]
+        self.checkpoint = (4 if config.models.resets_optimizer else 12) * sum(num_trained)
+        if config.models.ema_decay is not None:  # the fp32 average of the policy is sharded, and saved in checkpoints
+            self.at_rest["average"] = self._share(4 * num_trained[0])
+            self.checkpoint += 4 * num_trained[0]
         self._beside_vllm = sum(self.at_rest.values()) - self.offloaded + memory.CUDA_CONTEXT
-        self.vllm = self._fastest_vllm(gpu_bytes or fit.PLANNED_GPUS[-1]) if self._vllm_splits else None
+        size = gpu_bytes or fit.PLANNED_GPUS[-1]
+        splits = self._vllm_splits
+        self.vllm = self._vllm_work.fastest(splits, size - self._beside_vllm, size) if splits else None
         if self.vllm is not None and for_gpu:
             self.at_rest["sleeping vLLM"] = RESIDENT
 
@@ -247,17 +242,10 @@ class Estimate:
             plan_vllm, settings, policy, self.dtype, length, self.world_size, node_ranks, self.length, bundle.has_images
         )
 
-    def _fastest_vllm(self, gpu_bytes: int) -> VllmNeeds:
-        return self._vllm_work.fastest(self._vllm_splits, gpu_bytes - self._beside_vllm, gpu_bytes)
-
     @cached_property
     def _vllm_work(self) -> VllmWork:
         size = self.planned.memo.call(cost.model_size, self.trained[0][0])
         return VllmWork(size, self.config.generation, self._num_responses, self.num_in_flight, self.length)
-
-    def _all_gradients(self) -> dict[str, int]:
-        """Return the bytes of the gradients and buckets of all trained models together."""
-        return {name: sum(needs.device[name] for _, needs in self.trained) for name in GRADIENT_PARTS}
 
     def _training_pass(self) -> dict[str, int]:
         """Return the bytes that the training phase adds, by purpose."""
@@ -266,11 +254,11 @@ class Estimate:
             passes = [{name: needs.device[name] for name in names if name in needs.device} for _, needs in self.trained]
             return max(passes, key=_total)
 
-        if (
-            self.config.deepspeed.zero_stage >= 2
-        ):  # a model's gradients are freed at its step, before the next model's pass
+        # From ZeRO-2 on, a model's gradients are freed at its step, before the next model's pass.
+        if self.config.deepspeed.zero_stage >= 2:
             return largest(*GRADIENT_PARTS, *PASS_PARTS)
-        return self._all_gradients() | largest(*PASS_PARTS)
+        gradients = {name: sum(needs.device[name] for _, needs in self.trained) for name in GRADIENT_PARTS}
+        return gradients | largest(*PASS_PARTS)
 
     def _host_bytes(self) -> int:
         """Return the bytes that the trained and the frozen models keep in CPU memory."""
@@ -278,19 +266,7 @@ class Estimate:
         offloaded = [model for model in self.frozen if model.placement in ("offload", "stream")]
         return trained + sum(self._share(model.num_bytes) for model in offloaded)
 
-    def _optimizer_checkpoint_bytes(self) -> int:
-        """Return the size of the fp32 weights in a checkpoint, with Adam's two moments if the run keeps them."""
-        bytes_per_parameter = 4 if self.config.models.resets_optimizer else 12
-        return bytes_per_parameter * sum(needs.trainable_params for _, needs in self.trained)
-
-    def _add_weight_average(self) -> None:
-        """Count the fp32 average of the policy's trained weights, which is sharded and saved in checkpoints."""
-        _, policy = self.trained[0]
-        num_bytes = 4 * policy.trainable_params
-        self.at_rest["average"] = self._share(num_bytes)
-        self.checkpoint += num_bytes
-
-    def _resident(self, model: FrozenEstimate) -> int:
+    def _resident(self, model: PlannedFrozen) -> int:
         """Bytes of a frozen model that stay on the device."""
         return {"keep": model.num_bytes, "shard": self._share(model.num_bytes)}.get(model.placement, 0)
 
@@ -377,7 +353,7 @@ class Estimate:
             placement = "keep"
             about = "on the policy's base" + (f", {gib(model.num_bytes)} of its own" if model.num_bytes else "")
         self.models.append((model.name, about))
-        self.frozen.append(FrozenEstimate(model.config, model.dtype, model.num_bytes, placement, model.on_base))
+        self.frozen.append(model._replace(placement=placement))
 
     def _generate(self) -> dict[str, int]:
         sampling = self.config.generation
@@ -405,11 +381,6 @@ class Estimate:
             "KV cache": sequences * self.planned.memo.call(memory.cache_bytes, policy, self.dtype, 1, columns),
             "logits": memory.logit_bytes(policy, sequences, sampling.top_p),
         }
-
-    @property
-    def _pass_rows(self) -> float:
-        """The tokens of the largest micro-batch of responses, in sequences of full length."""
-        return pass_rows(self.config, self.length)
 
     @property
     def reward_batch_size(self) -> int:
@@ -445,7 +416,7 @@ class Estimate:
             length = min(self.length, context_length(model))  # a reward model truncates
             return call(memory.ReadingMemory, model, dtype, length, self.on_cpu, parts).estimate(rows)
 
-        def frozen_pass(group: list[FrozenEstimate], rows: float, parts: int) -> dict[str, int]:
+        def frozen_pass(group: list[PlannedFrozen], rows: float, parts: int) -> dict[str, int]:
             most = max((reading(model.config, model.dtype, rows, parts) for model in group), default=0)
             return {"gathered": sum(map(self._gathered_frozen, group)), "activations": most}
 
@@ -457,10 +428,10 @@ class Estimate:
             passes.append({"gathered": live, "activations": reading(architecture, self.dtype, self._pass_rows, split)})
         return {REFERENCE: max(passes, key=_total), SCORING: frozen_pass(self.frozen[1:], self.reward_batch_size, 1)}
 
-    def _gathered_frozen(self, model: FrozenEstimate) -> int:
+    def _gathered_frozen(self, model: PlannedFrozen) -> int:
         """Bytes that a frozen model adds to the device while it is used."""
         moved = self._share(model.num_bytes) if model.placement == "offload" else 0
-        is_sharded = self.is_sharded if model.shared else model.placement != "keep" and self.world_size > 1
+        is_sharded = self.is_sharded if model.on_base else model.placement != "keep" and self.world_size > 1
         if is_sharded or model.placement == "stream":
             _, live = self.planned.memo.call(frozen_parameters, model.config)
             return moved + model.dtype.itemsize * live

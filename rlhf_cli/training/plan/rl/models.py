@@ -8,6 +8,7 @@ from typing import NamedTuple
 import torch
 from transformers import PretrainedConfig
 
+from rlhf_cli.distributed.frozen import Placement
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads.reward_head import load_reward_config, read_reward_config, reward_config
@@ -44,6 +45,7 @@ class PlannedFrozen(NamedTuple):
     dtype: torch.dtype
     num_bytes: int
     on_base: bool = False
+    placement: Placement = "keep"  # which an `Estimate` decides
 
 
 class PlannedModels(NamedTuple):
