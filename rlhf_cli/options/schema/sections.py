@@ -56,7 +56,7 @@ class SupervisedOptimConfig(OptimConfig):
 
 
 @dataclass
-class PolicyOptimConfig(OptimConfig):
+class PolicyOptimConfig(SupervisedOptimConfig):
     lr: FloatOrAuto = opt(UnsetFloat(0.0), "peak learning rate", gt=0)
 
 
