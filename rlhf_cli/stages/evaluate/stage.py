@@ -56,11 +56,10 @@ from rlhf_cli.reward.judge.pairs import (
     usage,
 )
 from rlhf_cli.reward.judge.position import BothOrders, position_bias
-from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limit
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
-from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups
+from rlhf_cli.reward.source import RewardSource, ScoredText, group_indices, pack_groups
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
@@ -68,7 +67,6 @@ from rlhf_cli.rollout.storage import stored_samples
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.grades import add_accuracy, grade_responses, with_grades
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
-from rlhf_cli.stages.evaluate.shown import model_inputs
 from rlhf_cli.store.policies import with_checkpoints
 from rlhf_cli.training.plan.inference import describe_plan
 from rlhf_cli.training.plan.reward_models import describe_memory
@@ -87,7 +85,15 @@ from rlhf_cli.training.run.automatic import context_of, show_block, start_dry_ru
 from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
-from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, WITH_PLACEHOLDER, show_inputs
+from rlhf_cli.training.run.data.shown_inputs import (
+    EXAMPLE,
+    WITH_PLACEHOLDER,
+    Rows,
+    reward_inputs,
+    sampled_input,
+    show_inputs,
+    shown_question,
+)
 from rlhf_cli.training.run.partial import Progress, once, source_keys
 from rlhf_cli.training.run.revisions import commit_of
 from rlhf_cli.training.run.session import Run, as_rank
@@ -107,7 +113,6 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     sources = check_rewards(config, questions).sources
     from_main(lambda: check_reward_models(config, questions))
     require_cell_types(run, questions.info, sources)
-    judges = [source for source in sources if isinstance(source, JudgeSource)]
     preferences = from_main(lambda: annotated_pairs(config))
     processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
     sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say, processors=processors))
@@ -117,7 +122,7 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     try:
         generate_all(run, config, candidates, sampling)
         if run.ranks.is_main:
-            show_inputs(run.display, EXAMPLE, model_inputs(config, judges, candidates), is_detail=True)
+            show_inputs(run.display, EXAMPLE, model_inputs(config, sources, candidates), is_detail=True)
         score_all(run, config, candidates)
         judged = judge_all(run, config, candidates, preferences)
     except StopRequested:
@@ -334,7 +339,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
         grading.append(modes)
     for candidate in candidates:
         score = partial(score_texts, run, rewards, candidate.texts)
-        if any(source.type == "judge" for source in config.reward.sources):
+        if any(source.kind.stores_scores for source in config.reward.sources):
             scored = score()  # its verdicts are stored one by one, and the missing ones are requested again
         else:
             scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading], score)
@@ -434,3 +439,15 @@ def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str,
         tokens += [len(question.text) / CHARS_PER_TOKEN for question in questions_of(settings, pair)]
     sends_images = settings.images == "read" and (questions.has_images or any(pair.images for pair in preferences))
     return "requests to the judge", describe_requests(settings, len(tokens), float(np.mean(tokens)), sends_images)
+
+
+def model_inputs(config: EvaluateConfig, sources: Sequence[RewardSource], candidates: Sequence[Candidate]) -> Rows:
+    """One example as each model reads it. The rewards read the first policy, which the judge compares with the last."""
+    rows = [sampled_input(each.name, each.questions.format.tokenizer, each.samples[0]) for each in candidates]
+    rows += reward_inputs(config.reward, sources, candidates[0].texts)
+    settings = config.evaluate.judge
+    if settings.url:
+        pair = pair_of(candidates[0].texts[0], candidates[-1].texts[0], settings)
+        question, _ = questions_of(settings, pair)
+        rows.append(("judge", shown_question(question)))
+    return rows

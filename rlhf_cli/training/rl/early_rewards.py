@@ -64,11 +64,11 @@ class EarlyRewards:
         for source, settings in zip(rewards.sources, rewards.config.sources, strict=True):
             method = partial(source.score, is_part=True) if isinstance(source, JudgeSource) else source.score
             score = partial(score_applicable, settings, method)
-            if isinstance(source, JudgeSource):
+            if settings.kind.is_central:
                 self.judges.append(BackgroundScorer(source, joins=True, score=score))
                 if self.ranks.is_main:
                     self._expect(self.judges[-1], 1, is_strict=settings.mode == "score", step=1)
-            elif settings.type == "http":
+            elif settings.kind.is_batched and not settings.kind.is_local:
                 self.servers.append(BackgroundScorer(source, joins=False, score=score))
                 self._expect(self.servers[-1], rewards.config.batch_size, is_strict=True, step=self.ranks.world_size)
             elif settings.kind.has_workers:
