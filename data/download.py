@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""`rlhf download` without an installation. Datasets go next to this file unless --to names another directory."""
+"""`rlhf download`. Datasets go next to this file unless --to names another directory."""
 
 import sys
 from pathlib import Path

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.config.branch_point import CONTINUE_FROM
+from rlhf_cli.data.read.annotations import rewrites_problems
 from rlhf_cli.data.read.scored_runs import selection_problem
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
@@ -138,6 +139,9 @@ def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> P
             excess = f"{config.reward.overlong_tokens} is more than {RESPONSE} = {limit}"
             problems.add("reward.overlong_tokens", f"{excess}, so every response would be penalized; raise that limit")
     data = section_of(config, schema.DataConfig)
+    if data is not None:
+        paths = [path for path in paths_of(data.path) if not is_within(path, pending)]
+        problems += [Problem("data.path", problem) for problem in rewrites_problems(paths, data.format)]
     if data is None or data.has_row_weights:  # the scores may be the weights
         return problems
     for path in paths_of(data.path):

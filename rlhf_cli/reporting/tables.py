@@ -302,7 +302,7 @@ def _remarks(annotation: Mapping[str, Any]) -> list[str]:
     raters = ", ".join(f"{name} {judged} of {total}" for name, (judged, total) in annotation["raters"].items())
     lines = [f"{annotation['judgements']} judgements ({raters}), {annotation['comparisons']} training comparisons"]
     if num_rewrites := annotation.get("rewrites"):
-        lines.append(f"rewritten responses: {num_rewrites}, which `rlhf sft` trains on when it is given this run")
+        lines.append(f"rewritten responses: {num_rewrites}, which `rlhf sft` can train on")
     if awaited := [name for name, (judged, total) in annotation["raters"].items() if judged < total]:
         lines.append(f"still to finish: {', '.join(awaited)}")
     has_win_rates = annotation["mode"] != "rate" and len(annotation["policies"]) > 1

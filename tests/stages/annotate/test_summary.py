@@ -7,10 +7,10 @@ import pytest
 
 pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
+from rlhf_cli.config.checks import check_new_run
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.examples import parsed_rows
-from rlhf_cli.data.read.annotations import rewrites_problems
-from rlhf_cli.data.read.sources import open_sources, paths_of
+from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import TextRow
 from rlhf_cli.reporting.tables import short_names
 from rlhf_cli.runs.input_files import as_entry, current_stamps, differs, record_inputs, recorded_inputs
@@ -53,8 +53,7 @@ def read(stage, *words):
 
 
 def problems(*words):
-    data = reader("sft", *words).config.data
-    return list(rewrites_problems(paths_of(data.path), data.format))
+    return [problem.message for problem in check_new_run(reader("sft", *words).config)]
 
 
 def test_short_names_stay_distinct():
