@@ -12,7 +12,7 @@ from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.runs import manifest
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.as_started import template_as_started, token_as_started
-from rlhf_cli.training.run.model.build import keep_score_scale
+from rlhf_cli.training.run.model.stored_head import keep_score_scale
 from tests.support.reward_models import write_decoder
 from tests.support.tiny_models import tiny_config
 

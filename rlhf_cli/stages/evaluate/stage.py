@@ -59,7 +59,7 @@ from rlhf_cli.reward.judge.position import BothOrders, position_bias
 from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limit
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
-from rlhf_cli.reward.source import RewardSource, ScoredText, group_indices, pack_groups
+from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
@@ -67,6 +67,7 @@ from rlhf_cli.rollout.storage import stored_samples
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.grades import add_accuracy, grade_responses, with_grades
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
+from rlhf_cli.stages.evaluate.shown import model_inputs
 from rlhf_cli.store.policies import with_checkpoints
 from rlhf_cli.training.plan.inference import describe_plan
 from rlhf_cli.training.plan.reward_models import describe_memory
@@ -85,15 +86,7 @@ from rlhf_cli.training.run.automatic import context_of, show_block, start_dry_ru
 from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
-from rlhf_cli.training.run.data.shown_inputs import (
-    EXAMPLE,
-    WITH_PLACEHOLDER,
-    Rows,
-    reward_inputs,
-    sampled_input,
-    show_inputs,
-    shown_question,
-)
+from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, WITH_PLACEHOLDER, show_inputs
 from rlhf_cli.training.run.partial import Progress, once, source_keys
 from rlhf_cli.training.run.revisions import commit_of
 from rlhf_cli.training.run.session import Run, as_rank
@@ -439,15 +432,3 @@ def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str,
         tokens += [len(question.text) / CHARS_PER_TOKEN for question in questions_of(settings, pair)]
     sends_images = settings.images == "read" and (questions.has_images or any(pair.images for pair in preferences))
     return "requests to the judge", describe_requests(settings, len(tokens), float(np.mean(tokens)), sends_images)
-
-
-def model_inputs(config: EvaluateConfig, sources: Sequence[RewardSource], candidates: Sequence[Candidate]) -> Rows:
-    """One example as each model reads it. The rewards read the first policy, which the judge compares with the last."""
-    rows = [sampled_input(each.name, each.questions.format.tokenizer, each.samples[0]) for each in candidates]
-    rows += reward_inputs(config.reward, sources, candidates[0].texts)
-    settings = config.evaluate.judge
-    if settings.url:
-        pair = pair_of(candidates[0].texts[0], candidates[-1].texts[0], settings)
-        question, _ = questions_of(settings, pair)
-        rows.append(("judge", shown_question(question)))
-    return rows

@@ -38,7 +38,7 @@ from rlhf_cli.training.run.data.inputs import AddRows, Dataset, TokenizerBundle,
 from rlhf_cli.training.run.data.reparse import count_data_changes
 from rlhf_cli.training.run.data.tax_text import load_tax_text
 from rlhf_cli.training.run.model.attention import prepare_attention
-from rlhf_cli.training.run.model.build import OPTIMIZER, WEIGHTS, build_model, model_config, model_start
+from rlhf_cli.training.run.model.build import OPTIMIZER, WEIGHTS, build_model, model_config, model_path
 from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
@@ -125,7 +125,7 @@ def train_model(
     saved_config = _configure_dropout(config, model)
     prepare_expert_adapters(model, run)
     engine = _first_engine(config, model, dtype, run, checkpoint)
-    base = model_start(config).path if config.lora.enabled else None
+    base = model_path(config) if config.lora.enabled else None
     writer = ModelWriter(bundle, base, saved_config, config.HAS_SCORE_HEAD).with_base_digests(run.ranks)
     result_bytes = _result_bytes(config, engine)
     if not checkpointer.attach(lambda: checkpoint_parts(engine, writer, uses_lisa), lambda: result_bytes):

@@ -9,26 +9,23 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.architecture import context_length, grow_vocab_size, is_causal
+from rlhf_cli.models.architecture import context_length, grow_vocab_size
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.heads.score_token import read_scoring_config
 from rlhf_cli.models.internals.of_transformers import set_commit_hash
 from rlhf_cli.models.load import make_config, new_model, resolve_dtype
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.options.schema import ReadModelConfig, SupervisedConfig
+from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.options.schema.data import TokenSourceConfig
-from rlhf_cli.store.artifacts import find_readable
-from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.start import Start, find_start, load_base, make_trainable, policy_config
+from rlhf_cli.training.run.model.stored_head import check_start, keep_score_scale
 from rlhf_cli.training.run.model.untrained_tokens import train_new_tokens, train_untrained_tokens
 from rlhf_cli.training.run.session import Run
 
@@ -62,6 +59,11 @@ def model_start(config: SupervisedConfig) -> Start:
     return find_start(config.model.path, config.model.revision, *config.start_kinds)
 
 
+def model_path(config: SupervisedConfig) -> str:
+    """Directory or Hub id of the full weights to start from."""
+    return model_start(config).path
+
+
 def build_model(
     config: SupervisedConfig,
     bundle: TokenizerBundle,
@@ -91,9 +93,8 @@ def build_model(
     else:
         start = model_start(config).resuming(checkpoint, OPTIMIZER)
         model = load_base(config, start, dtype, device, len(bundle.tokenizer), config.HAS_SCORE_HEAD, labels)
-        is_new_scorer = config.HAS_SCORE_HEAD and checkpoint is None
-        if is_new_scorer and (about := reward_head.describe_stored_head(str(settings.path), settings.revision)):
-            run.say(f"head: {about}")
+        if config.HAS_SCORE_HEAD and checkpoint is None:
+            _say_stored_head(config, run)
 
     if config.HAS_SCORE_HEAD and settings.init != "scratch":
         if rows is not None:
@@ -150,34 +151,13 @@ def _extend_forward(model: Any, config: SupervisedConfig, bundle: TokenizerBundl
     enable_images(model, bundle.used_processor, settings.train_vision != "none")
 
 
+def _say_stored_head(config: SupervisedConfig, run: Run) -> None:
+    if about := reward_head.describe_stored_head(str(config.model.path), config.model.revision):
+        run.say(f"head: {about}")
+
+
 def check_rows(architecture: PretrainedConfig, data: TokenSourceConfig, key: str = "data") -> None:
     """Raise ModelError if rows may exceed the context length. key: the section of the options `data`."""
     positions, longest = context_length(architecture), data.max_length
     if longest > positions:
         raise ModelError(f"{key}.max_length: {longest} exceeds the model's context length of {positions}; lower it")
-
-
-def check_start(model: ReadModelConfig, architecture: PretrainedConfig) -> None:
-    """Warn of a stored head that training discards. Raises ModelError for a model that would attend to its padding."""
-    if not is_causal(architecture):
-        raise ModelError(
-            f"model.path: {model.path} has bidirectional attention, but `rlhf rm` trains only causal models;"
-            " use it unchanged as a reward source, or start from a causal model"
-        )
-    head = reward_head.stored_head(str(model.path), model.revision)
-    if head is not None and head.is_policy:
-        notify(
-            "changed_head",
-            f"model.path: the value head {head.name} of {model.path} is not used. A new head is trained, so its scores"
-            " differ from those of `rlhf score`. To keep them, use the model unchanged as a reward source",
-        )
-
-
-def keep_score_scale(model: ReadModelConfig, architecture: PretrainedConfig, run: Run[Any]) -> None:
-    """Give the trained model's config the factor and the bias of the head that it continues. All ranks call it."""
-    if conventions_of(run).get("drops_head_scale"):
-        return
-    if reward_head.continues_head(str(model.path), model.revision, model.trust_remote_code):
-        found = find_readable(str(model.path), "policy", "reward", weights=False)
-        stored = read_scoring_config(found, model.revision, model.trust_remote_code)
-        reward_head.set_score_scale(architecture, reward_head.score_scale(stored))
