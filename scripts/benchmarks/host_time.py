@@ -49,7 +49,6 @@ MATH = (
     "data.path=problems.jsonl",
     "data.eval_path=held_out_problems.jsonl",
     "data.validation_split_percentage=0",
-    "generation.vllm.offload_trainer=false",
 )
 RECIPES = {
     "raft": Recipe("raft.batch_size", 450, 4898, 3, CHAT),
