@@ -100,7 +100,8 @@ class FeedbackObjective(ImplicitRewardObjective):
 
     def begin_step(self, engine: Engine, step: int) -> dict[str, float]:
         rows = self.schedule.rows(step)
-        counts = dict(zip(("chosen", "rejected"), map(np.count_nonzero, self._sides(rows)), strict=True))
+        is_desirable, is_undesirable = self._sides(rows)
+        counts = {"chosen": is_desirable.sum(), "rejected": is_undesirable.sum()}
         self._metric_scales = {side: len(rows) / int(count) for side, count in counts.items() if count}
         self._step_kl = self._estimate_kl(engine, TRAIN_MISMATCHES, step, stoppable=False)
         return {"kl": self._step_kl}

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
-from typing import Any
 
 from torch import Tensor
 
 from rlhf_cli.common.stats.means import ratio_of
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schedule import learning_rate
@@ -23,10 +23,11 @@ from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_s
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
 from rlhf_cli.training.rl.engine_check import EngineCheck
-from rlhf_cli.training.rl.generation import response_limits
+from rlhf_cli.training.rl.generation import SampleGenerator, response_limits
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.rl.metrics import Work, text_metrics
 from rlhf_cli.training.rl.micro_batches import count_tokens
+from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.startup import open_prompts, start_loop
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.data.images import for_data
@@ -54,8 +55,16 @@ class DistillState(RlState):
 class DistillLoop(IterationLoop[DistillConfig, DistillState]):
     """The iteration loop with a teacher. `text` has the rows if their responses are trained on."""
 
-    def __init__(self, *arguments: Any, text: PreparedText | None):
-        super().__init__(*arguments)
+    def __init__(
+        self,
+        run: Run[DistillConfig],
+        state: DistillState,
+        generator: SampleGenerator,
+        prompts: PreparedPrompts,
+        checkpointer: RlCheckpointer,
+        text: PreparedText | None,
+    ):
+        super().__init__(run, state, generator, prompts, checkpointer)
         self.text = text
         self.distiller = Distiller(self.passes, self.config.distill)
 
@@ -89,7 +98,9 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
     check_teacher(config, bundle)
 
     loop = start_loop(run, bundle, prompts, DistillState(prompts.digest), partial(DistillLoop, text=text))
-    return loop.finish(SUMMARY) if loop.train(lambda: iterate(loop)) else loop.interrupted()
+    if not loop.train(lambda: iterate(loop)):
+        return loop.interrupted()
+    return loop.finish(SUMMARY)
 
 
 run = as_rank(train)

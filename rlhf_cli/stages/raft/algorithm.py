@@ -38,10 +38,11 @@ from rlhf_cli.distributed.ranks import Ranks, from_main
 from rlhf_cli.models import router
 from rlhf_cli.options.schedule import learning_rate, num_steps
 from rlhf_cli.options.schema import RaftConfig, RlConfig, TrainConfig
+from rlhf_cli.stages.raft.loop import RaftLoop
 from rlhf_cli.stages.raft.metrics import report_iteration
 from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection
-from rlhf_cli.stages.raft.state import RaftLoop, RaftState
+from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import discard_iterations_after
 from rlhf_cli.training.rl.forward import flat_layout
 from rlhf_cli.training.rl.metrics import Work

@@ -13,8 +13,8 @@ from rlhf_cli.ops.diversity import distinct_n, msttr, ngram_entropy, self_bleu, 
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.reporting.tables import kl_cell
 from rlhf_cli.reward.shaping import Tier
+from rlhf_cli.stages.raft.loop import RaftLoop
 from rlhf_cli.stages.raft.selection import Selection, response_columns
-from rlhf_cli.stages.raft.state import RaftLoop
 from rlhf_cli.training.rl.alarms import find_bonus_alarm, watched_metrics
 from rlhf_cli.training.rl.learning_signal import due_alarms, find_symptoms, with_constant_tasks
 from rlhf_cli.training.rl.metrics import reward_metrics, text_metrics

@@ -23,8 +23,8 @@ from rlhf_cli.reward.shaping import RunningMoments, Scores
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.storage import Row
+from rlhf_cli.stages.raft.loop import RaftLoop
 from rlhf_cli.stages.raft.selection import OWN, Selection, row_builder, select, stored_measures
-from rlhf_cli.stages.raft.state import RaftLoop
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs
 from rlhf_cli.training.rl import scoring
 from rlhf_cli.training.rl.early_rewards import EarlyRewards

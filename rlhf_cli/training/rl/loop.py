@@ -63,6 +63,8 @@ GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]
 class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
     """Runs the iterations of a stage, and holds what they work with. All ranks create it, with `startup.start_loop`.
 
+    Creating it cuts the logs back to the state's iteration.
+
     Attributes:
         log: The writer of metrics; None except on rank 0.
         ahead: The next iteration's samples by index, if they were generated together with the held-out ones.

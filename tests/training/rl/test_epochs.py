@@ -6,7 +6,7 @@ import pytest
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.training.plan.rl.dry_run import describe_epochs, with_epochs
+from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.run.advice import length_in_iterations
 from tests.support.rl_cases import Runs, rows, said
 

@@ -22,7 +22,6 @@ from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import DataConfig, RlConfig
 from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
-from rlhf_cli.options.schema.edits import with_values
 from rlhf_cli.options.schema.stages.rl import HOLD_OUT
 from rlhf_cli.reporting.analysis.rollout_log import describe_limit
 from rlhf_cli.reporting.display import Display
@@ -45,6 +44,7 @@ from rlhf_cli.training.plan.choice import (
 )
 from rlhf_cli.training.plan.disk import describe_disk
 from rlhf_cli.training.plan.overrides import with_micro_batch, with_overrides
+from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.plan.rl.facts import data_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
 from rlhf_cli.training.plan.rl.models import PlannedModels, comparable_bundle
@@ -270,21 +270,3 @@ def _check_layouts(config: RlConfig, models: PlannedModels) -> None:
     if config.train.sequence_parallel > 1:
         for name, architecture in models.split.items():
             check_split(attention_shell(architecture, config.model), name)
-
-
-def with_epochs[ConfigT: RlConfig](config: ConfigT, num_prompts: int) -> ConfigT:
-    """Return the config with the iterations that train.epochs takes on this many prompts, if that is set."""
-    if config.train.epochs is None:
-        return config
-    needed = round(config.train.epochs * num_prompts / config.iterations.num_prompts, 6)  # 0.1 * 30 exceeds 3
-    return with_values(config, {f"{config.stage}.num_iterations": max(1, math.ceil(needed))})
-
-
-def describe_epochs(config: RlConfig, num_prompts: int) -> str:
-    """Say how many of the training prompts the run takes."""
-    plan = config.iterations
-    num_taken = plan.num_iterations * plan.num_prompts
-    run = f"the run takes {plan.num_iterations:,} x {plan.num_prompts:,} prompts"
-    if num_taken >= num_prompts:
-        return f"{run}, which is {num_taken / num_prompts:,.1f} epochs of {num_prompts:,}"
-    return f"{run}, which is {num_taken / num_prompts:.1%} of {num_prompts:,}; train.epochs=1 takes all"
