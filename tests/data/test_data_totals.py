@@ -11,6 +11,7 @@ from tests.support.tables import write_table
 pytestmark = pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
 PAIRS = "prompt|chosen|rejected/Tree?|Oak|Fern/2+2?|4|5/Say hi|Hello|Go away"
 SUMS = "prompt|chosen|rejected/2+2?|4|5/3+3?|6|7/4+4?|8|9"
+ANSWERS = "prompt|response/Tree?|Oak/Herb?|Mint/Say hi|Hello"
 PROMPTS = "prompt|level/Name a tree.|1/Say hi|2/Sing|4"
 
 
@@ -29,7 +30,10 @@ def read(path, text, **options):
         (PAIRS, "कुल योग|3|"),
         (SUMS, "Grand total|18|21"),
         (PROMPTS, "Total|7"),
-        (PROMPTS, "Total|"),
+        (PAIRS, "Number of rows|3|3"),
+        (PAIRS, "Total|12|9/Average|4|3"),
+        (ANSWERS, "Count|3"),
+        ("prompt|cost/Sing|$500/Dance|$1,000/Act|$250.50", "Total|$1,750.50"),
         ("prompt|response/Tree?|Oak/Flower?|Rose/Herb?|Mint", "Total|3"),
         ("|prompt|response/0|Tree?|Oak/1|Flower?|Rose/2|Herb?|Mint", "Total|3|3"),
     ],
@@ -54,6 +58,10 @@ def test_a_totals_row_is_a_bad_row(tmp_path, suffix, table, totals):
         "prompt|id/Hi|1/Hey|2/Hello|3",
         "prompt|note/Hi|/Hey|casual/Hello|",
         "prompt/Sum/Mean/Total",
+        f"{ANSWERS}/Spider legs|8",
+        f"{ANSWERS}/1984|George Orwell",
+        "text|label|comment/Good film|4|fun/Bad film|1|dull/Fine|3|",
+        "text|label/Good|1/Bad|-1/Great|1/Poor|-1/Okay|0",
         "text|label/Good film|1/Bad film|0/Fine|1",
     ],
 )

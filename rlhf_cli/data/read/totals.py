@@ -1,7 +1,7 @@
-"""Find the totals row of a table by its form, in any language.
+"""Find the totals rows of a table by their form, in any language.
 
-It is a last row whose only text is a label of one or two words, and that does not continue some column: it has a gap
-in a full column, a number among texts, or the sum of the numbers above.
+Such a row ends the table, its only text is a label of up to three words, and it has the sum or the count of a column,
+or two cells that are unlike their columns: a gap in a full column, or a number among texts.
 """
 
 from __future__ import annotations
@@ -9,14 +9,16 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
 from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.rows import Row, RowError
 
-LABEL = re.compile(r"[^\s\d.?!。？！]{1,15}(\s[^\s\d.?!。？！]{1,15})?")
+LABEL = re.compile(r"[^\s\d.?!。？！]{1,15}(\s[^\s\d.?!。？！]{1,15}){0,2}")
 NUMBER = re.compile(r"\W{0,3}\d[\d.,'\s]{0,30}\W{0,2}")  # with any sign, separators and currency
+DECORATION = re.compile(r"[^\d.,-]|,(?=\d{3}\b)")  # of a number: currencies, and separators of thousands
 FEWEST_ROWS = 2
 FEWEST_ADDENDS = 3  # row numbers start with 1 + 2 = 3
 
@@ -37,48 +39,53 @@ class _Column:
         self.num_addends += value != 0
         self.total += value
 
-    def is_broken_by(self, cell: str, num_rows: int) -> bool:
+    def is_summed_by(self, cell: str) -> bool:
+        """Whether a cell has the sum of a column of numbers, or the count of a column of texts."""
+        if not NUMBER.fullmatch(cell):
+            return False
+        if self.num_texts > self.num_numbers:
+            return _value(cell) == self.num_texts + self.num_numbers
+        return self.num_addends >= FEWEST_ADDENDS and self.total != 0 and math.isclose(_value(cell), self.total)
+
+    def is_unlike(self, cell: str, num_rows: int) -> bool:
         if not cell:
             return self.num_texts + self.num_numbers == num_rows
-        is_sum = self.num_addends >= FEWEST_ADDENDS and math.isclose(_value(cell), self.total)
-        return bool(NUMBER.fullmatch(cell)) and (is_sum or self.num_texts > self.num_numbers)
+        return bool(NUMBER.fullmatch(cell)) and self.num_texts > self.num_numbers
 
 
 def rejecting_totals(rows: Rows) -> Rows:
-    """Yield the rows of a table, with a RowError in place of its totals row."""
+    """Yield the rows of a table, with a RowError in place of each totals row."""
     columns: defaultdict[str, _Column] = defaultdict(_Column)
     num_rows = 0
-    suspect: Row | None = None
+    suspects: list[Row] = []
     for row in rows:
-        if suspect is not None:
-            yield suspect
-            suspect = None
-        if isinstance(row, RowError):
-            yield row
+        if isinstance(row, Row) and num_rows >= FEWEST_ROWS and _looks_like_totals(row, columns, num_rows):
+            suspects.append(row)
             continue
-        cells = {name: cell.strip() for name, cell in row.values.items()}
-        is_labelled = num_rows >= FEWEST_ROWS and _has_only_a_label([*row.unnamed, *cells.values()])
-        if is_labelled and any(columns[name].is_broken_by(cell, num_rows) for name, cell in cells.items()):
-            suspect = row
-        else:
-            yield row
-        num_rows += 1
-        for name, cell in cells.items():
-            columns[name].add(cell)
-    if suspect is not None:
-        cells_shown = ", ".join([*suspect.unnamed, *suspect.values.values()])
-        yield RowError(
-            suspect.source, "a totals row", f"got {cells_shown!r:.60}; delete it, or move it up if it is data"
-        )
+        for held in (*suspects, row):
+            yield held
+            if isinstance(held, Row):
+                num_rows += 1
+                for name, cell in held.values.items():
+                    columns[name].add(cell.strip())
+        suspects.clear()
+    for row in suspects:
+        cells = ", ".join([*row.unnamed, *row.values.values()])
+        yield RowError(row.source, "a totals row", f"got {cells!r:.60}; delete it, or move it up if it is data")
 
 
-def _has_only_a_label(cells: list[str]) -> bool:
-    texts = [cell for cell in cells if cell and not NUMBER.fullmatch(cell)]
-    return len(texts) == 1 and bool(LABEL.fullmatch(texts[0]))
+def _looks_like_totals(row: Row, columns: Mapping[str, _Column], num_rows: int) -> bool:
+    cells = [(columns[name], cell.strip()) for name, cell in row.values.items()]
+    filled = filter(None, [*row.unnamed, *(cell for _, cell in cells)])
+    texts = [cell for cell in filled if not NUMBER.fullmatch(cell)]
+    if len(texts) != 1 or not LABEL.fullmatch(texts[0]):
+        return False
+    num_unlike = sum(column.is_unlike(cell, num_rows) for column, cell in cells)
+    return num_unlike >= 2 or any(column.is_summed_by(cell) for column, cell in cells)
 
 
 def _value(cell: str) -> float:
     """NaN for a notation that Python does not read, so that its column has no sum."""
     with suppress(ValueError):
-        return float(cell.replace(",", "."))
+        return float(DECORATION.sub("", cell).replace(",", "."))
     return math.nan
