@@ -13,7 +13,7 @@ from rlhf_cli.config.hints.lookup import options_of
 from rlhf_cli.config.hints.messages import OTHER_TOOLS
 from rlhf_cli.options.schema import STAGES
 
-PAGE = (Path(__file__).parents[2] / OTHER_TOOLS).read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/other-tools.md").read_text(encoding="utf-8")
 
 
 def hint(stage, *words):
@@ -173,16 +173,23 @@ def test_the_keys_of_a_file_get_hints_but_their_values_are_not_quoted(tmp_path):
         "ppo rollout.batch_size=128",
         "ppo train.batch_size=128",
         "ppo algorithm.rollout_correction.rollout_rs_threshold=0.5_5.0",
+        "grpo global_batch_size=128",
+        "grpo cutoff_len=512",
+        "ppo cliprange_value=0.2",
+        "dpo max_completion_length=128",
         "raft num_generations=8",
         "distill beta=0.5",
     ],
 )
 def test_a_name_with_another_meaning_only_points_to_the_manual(command):
-    assert re.findall(r"[\w/-]+\.[\w.]+", hint(*command.split())) == [OTHER_TOOLS]
+    text = hint(*command.split())
+    assert OTHER_TOOLS in text
+    assert re.findall(r"\w+\.\w+", text) == []
 
 
 def test_a_known_name_points_to_the_manual_too():
     assert OTHER_TOOLS in hint("sft", "learning_rate=1")
+    assert PAGE.splitlines()[0].removeprefix("# ") in OTHER_TOOLS
 
 
 def test_the_manual_explains_every_name_with_another_meaning():
@@ -221,7 +228,7 @@ def test_every_form_of_a_flag_is_understood(rlhf, flag):
 
 
 def test_each_flag_gets_a_line_without_its_value(rlhf):
-    error = rlhf("sft --use_peft --max_steps -1 --deepspeed ds.json --hub_token secret --zzz=secret train.seed=5")
+    error = rlhf("sft --use_peft --max_steps -1 --deepspeed ds.json --hub_token secret== --zzz=secret train.seed=5")
     lines = dict(re.findall(r"(--\w+): (.*)", error))
     assert list(lines) == ["--use_peft", "--max_steps", "--deepspeed", "--hub_token", "--zzz"]
     assert "lora.enabled" in lines["--use_peft"]

@@ -12,7 +12,7 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.removed import removal_of
 
-OTHER_TOOLS = "docs/reference/other-tools.md"
+OTHER_TOOLS = '"Options of other tools" in the manual'
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
 MAX_STAGES = 6  # a longer list of the stages that have an option helps nobody
 HYDRA_PLUGIN = re.compile(r"hydra[./](launcher|sweeper)\b")

@@ -122,7 +122,6 @@ SAME = {
     "ppo.ppo_epochs": "num_ppo_epochs grpo_epochs ppo.epochs raft.epochs",
     "ppo.clip_range": "epsilon epsilon_low cliprange eps_clip clip_ratio clip_ratio_low clip_eps ppo.eps ppo.clip",
     "ppo.clip_range_high": "epsilon_high eps_clip_high clip_ratio_high",
-    "ppo.value_clip_range": "cliprange_value value_clip",
     "ppo.value_coef": "vf_coef",
     "ppo.kl_target": "ppo_target",
     "ppo.lam": "lambd gae_lambda",
@@ -147,11 +146,13 @@ DIFFERENT = {
     " lr_warmup_steps finetuning_type mask_history",
     "ppo grpo raft distill": "batch_size rollout.batch_size train_batch_size rollout_batch_size ppo_mini_batch_size"
     " generation_batch_size steps_per_generation max_steps save_steps eval_steps total_episodes num_episodes max_epochs"
-    " max_length max_tool_calling_iterations",
-    "ppo grpo": "loss_type loss_agg_mode mask_truncated_completions missing_eos_penalty kl_loss_coef"
-    " use_kl_loss use_kl_in_reward vllm_importance_sampling_mode rollout_is_threshold rollout_rs_threshold",
+    " max_length max_seq_length max_len cutoff_len max_tool_calling_iterations",
+    "ppo grpo": "global_batch_size total_batch_size cliprange_value value_clip loss_type loss_agg_mode"
+    " mask_truncated_completions missing_eos_penalty kl_loss_coef use_kl_loss use_kl_in_reward"
+    " vllm_importance_sampling_mode rollout_is_threshold rollout_rs_threshold",
     "grpo": "num_iterations beta epsilon clip_ratio eps_clip",
     "raft": "num_generations",
+    "dpo kto": "max_completion_length",
     "distill": "beta lmbda",
 }
 
