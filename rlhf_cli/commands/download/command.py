@@ -58,9 +58,9 @@ class DataSet(NamedTuple):
         return [original for role in self.files.values() for original in role]
 
 
-def main(words: list[str], default_root: Path = Path("data")) -> int:
+def main(words: list[str]) -> int:
     """Run the command. Returns the exit code."""
-    options = _parser(default_root).parse_args(words)
+    options = _parser().parse_args(words)
     root = options.to.expanduser()
     try:
         require_local("--to", root)
@@ -78,7 +78,7 @@ def main(words: list[str], default_root: Path = Path("data")) -> int:
         return EXIT_INTERRUPTED
 
 
-def _parser(default_root: Path) -> argparse.ArgumentParser:
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="rlhf download",
         description="Download datasets by name, verify them, and convert them to formats that the stages read.",
@@ -89,7 +89,7 @@ def _parser(default_root: Path) -> argparse.ArgumentParser:
     parser.add_argument("names", nargs="*", metavar="NAME", help="one or more datasets from --list, or all")
     parser.add_argument("--list", action="store_true", help="show the datasets with their sizes and licenses")
     parser.add_argument(
-        "--to", type=Path, default=default_root, metavar="DIR", help="creates DIR/NAME (default: %(default)s)"
+        "--to", type=Path, default=Path("data"), metavar="DIR", help="creates DIR/NAME (default: %(default)s)"
     )
     parser.add_argument(
         "--catalogue", type=Path, default=HERE / "catalogue.json", metavar="FILE", help="another catalogue"

@@ -1,4 +1,4 @@
-"""`rlhf download` and data/download.sh against a server on this machine that misbehaves on request."""
+"""`rlhf download` against a server on this machine that misbehaves on request."""
 
 from __future__ import annotations
 
@@ -91,13 +91,13 @@ class Place(http.server.ThreadingHTTPServer):
         return out.getvalue(), err.getvalue()
 
     def start(self, **options: Any) -> subprocess.Popen[str]:
-        """download.sh in a process of its own, as a user calls it for the plays."""
+        """The command in a process of its own, as a user calls it for the plays."""
         # a proxy of the machine must not see these requests
         env = {name: value for name, value in os.environ.items() if "proxy" not in name.lower()}
-        env |= {"RLHF_MIRROR": self.address, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        env |= {"RLHF_MIRROR": self.address}
         return subprocess.Popen(
-            [DATA / "download.sh", *self.options, "plays"], env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-            text=True, start_new_session=True, **options,
+            [sys.executable, "-m", "rlhf_cli", "download", *self.options, "plays"], env=env, stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE, text=True, start_new_session=True, **options,
         )  # fmt: skip
 
 
