@@ -21,7 +21,7 @@ SHORT_RUN = 200
 LONG_RUN = 10_000
 REFERENCE_WIDTH = 4096  # the hidden size of a 7B or 8B model
 MIN_WIDTH = 800  # narrower models get the rates of this hidden size in short runs
-# A rate and the hidden size that it suits, that of SmolLM2-135M (docs/reference/methods.md).
+# A rate and the hidden size that it suits, that of SmolLM2-135M (docs/topics/automatic.md).
 # In inverse proportion to the width, as for critics and distillation, it becomes 8e-6 at 1B and 4e-6 at 7B.
 RL_RATE = (3e-5, 576)
 # Of PPO and GRPO at REFERENCE_WIDTH, as in DeepSeekMath (arXiv 2402.03300) and Tulu 2.5 (arXiv 2406.09279).

@@ -228,7 +228,7 @@ def test_bad_rows_name_row_field_and_reason(format: str, values: dict[str, Any],
 
 
 def test_what_training_takes() -> None:
-    """docs/reference/data.md shows more."""
+    """docs/topics/data.md shows more."""
     assert to_training(parse({"messages": [*TURNS, TURNS[0]]})) == DialogueRow((Q, A), AT)  # no question left open
     pair = to_training(parse({"chosen": HH + "x", "rejected": HH + "y"}))
     assert without_marks(pair) == DialogueRow((user("q1"), says("a1"), user("q2"), says("x")), AT, num_context=3)

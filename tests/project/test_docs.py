@@ -39,7 +39,7 @@ GENERATED = [
     *OPTION_PAGES,
     *(DOCS / "reference" / name for name in ("commands.md", "python.md", "notices.md")),
 ]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "DESIGN.md", *MANUAL]
 DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md"]
 # Their commands run in a project of `rlhf init`.
 PROJECT_PAGES = ("README.md:", "index.md:", "pipeline.md:", "sweep.md:", "eight-gpus.md:")

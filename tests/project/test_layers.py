@@ -1,4 +1,4 @@
-"""Where things stand: imports go down only, the command line never loads torch (docs/design.md), nothing is left out of
+"""Where things stand: imports go down only, the command line never loads torch (DESIGN.md), nothing is left out of
 the installed package."""
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def test_only_the_migration_asks_which_release_made_a_run():
 def test_all_top_level_names_are_on_the_design_page():
     packages = [path.parent for path in PACKAGE.glob("*/__init__.py")]
     names = {f"{path.name}/" for path in packages} | {path.name for path in PACKAGE.glob("[!_]*.py")}
-    listing = (ROOT / "docs/design.md").read_text(encoding="utf-8").split("```")[1]
+    listing = (ROOT / "DESIGN.md").read_text(encoding="utf-8").split("```")[1]
     assert names == set(re.findall(r"(?m)^ (?:[├└]─|  ) (\w+/|\w+\.py) ", listing))
     assert all(ast.get_docstring(ast.parse((path / "__init__.py").read_bytes())) for path in packages)
 

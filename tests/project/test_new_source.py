@@ -1,4 +1,4 @@
-"""Add a reward source that reads a file to a copy of the package as docs/design.md says, and score with it."""
+"""Add a reward source that reads a file to a copy of the package as DESIGN.md says, and score with it."""
 
 import json
 import re
@@ -54,7 +54,7 @@ def checkout(tmp_path):
 
 
 def test_the_design_page_lists_these_files():
-    section = (ROOT / "docs/design.md").read_text().partition("## A reward source\n")[2].partition("\n## ")[0]
+    section = (ROOT / "DESIGN.md").read_text().partition("## A reward source\n")[2].partition("\n## ")[0]
     assert re.findall(r"(?m)^\d\. `(\S+)`", section) == list(EDITS)
 
 

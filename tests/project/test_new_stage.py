@@ -1,4 +1,4 @@
-"""Add a stage to a copy of the package as docs/design.md says, and train it from the command line."""
+"""Add a stage to a copy of the package as DESIGN.md says, and train it from the command line."""
 
 import re
 import shutil
@@ -82,7 +82,7 @@ def checkout(tmp_path):
 
 
 def test_the_design_page_lists_these_files():
-    section = (ROOT / "docs/design.md").read_text().partition("## A stage\n")[2].partition("\n## ")[0]
+    section = (ROOT / "DESIGN.md").read_text().partition("## A stage\n")[2].partition("\n## ")[0]
     assert re.findall(r"(?m)^\d\. `(\S+)`", section) == list(FILES)
 
 

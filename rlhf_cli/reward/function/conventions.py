@@ -1,4 +1,4 @@
-"""The calling conventions of reward functions: ours and those of other tools. See docs/reference/rewards.md."""
+"""The calling conventions of reward functions: ours and those of other tools. See docs/topics/rewards.md."""
 
 from __future__ import annotations
 
