@@ -17,7 +17,7 @@ import numpy as np
 
 from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.reporting.analysis.favored import Corpus
-from rlhf_cli.reporting.analysis.stored import read_responses, rollout_files
+from rlhf_cli.reporting.analysis.stored import rollout_files, stream_responses
 from rlhf_cli.training.supervised.tax import paired_tax
 
 METHODS = {"ppo": "PPO", "ppo_no_kl": "PPO without KL", "raft": "RAFT", "dpo": "DPO"}
@@ -141,7 +141,7 @@ def selection_table(tasks: dict[str, dict[str, list[Trained]]]) -> str:
 
 def first_named(run: Trained) -> dict[str, int]:
     """Each favored trait of the whole run, with the first evaluated iteration at which the analysis names it."""
-    responses = {step: read_responses(path).responses for step, path in rollout_files(run.run_dir).items()}
+    responses = {step: list(stream_responses(path)) for step, path in rollout_files(run.run_dir).items()}
     first: dict[str, int] = {}
     names = []
     for last in filter(None, run.evaluations):

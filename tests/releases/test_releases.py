@@ -25,7 +25,7 @@ from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, REMOVED_VALUES
 from rlhf_cli.options.schema.source_types import regraded_types
 from rlhf_cli.reporting.analysis.findings import read_findings
-from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses, training_files
+from rlhf_cli.reporting.analysis.stored import evaluation_files, stream_responses, training_files
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.bases import adapters_of
@@ -212,7 +212,7 @@ def test_the_report_reads_all_runs(release, stored, capsys):
 def test_rollouts_and_findings_are_read(stored, name):
     """The reward is minus a hundredth of a response's length."""
     run_dir = Path("runs", name)
-    responses = read_responses(training_files(run_dir)[2]).responses
+    responses = list(stream_responses(training_files(run_dir)[2]))
     assert [response.group for response in responses] == [number // 8 for number in range(64)]
     for response in responses:
         assert response.by_source == {"function": -len(response.text.removeprefix(" ")) / 100}

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.data.kept_images import image_paths
@@ -42,13 +42,6 @@ class StoredResponse:
     by_source: Mapping[str, float] = field(default_factory=dict)
     row: Mapping[str, Any] = field(default_factory=dict)
     images: tuple[str, ...] = ()
-
-
-class ResponseFile(NamedTuple):
-    """The responses of a file, and the numbers of the corrupt lines that were skipped."""
-
-    responses: list[StoredResponse]
-    corrupt_lines: list[int]
 
 
 def rollout_path(run_dir: Path, iteration: int) -> Path:
@@ -90,14 +83,8 @@ def stored_prompt(row: Mapping[str, Any]) -> Any:
     return messages if isinstance(messages, list) else row.get("prompt")
 
 
-def read_responses(path: Path) -> ResponseFile:
-    """Read one of these files. It is empty if a resumed run has just removed it. Raises OSError."""
-    corrupt_lines: list[int] = []
-    return ResponseFile(list(stream_responses(path, corrupt_lines.append)), corrupt_lines)
-
-
 def stream_responses(path: Path, on_corrupt: Callable[[int], None] = lambda number: None) -> Iterator[StoredResponse]:
-    """`read_responses` line by line. A last line without its end is still being written, and is not corrupt."""
+    """Read one of these files, which is empty if a resumed run has just removed it. Raises OSError."""
     group = -1
     last_key = None
     with suppress(FileNotFoundError):

@@ -8,7 +8,7 @@ import pytest
 from rlhf_cli.cli import main
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.reporting.analysis.findings import read_findings
-from rlhf_cli.reporting.analysis.stored import read_responses, rollout_files
+from rlhf_cli.reporting.analysis.stored import rollout_files, stream_responses
 from tests.support.ppo_models import write_policy_run
 from tests.support.rl_cases import Runs, function, rows
 from tests.support.stage_cases import write_prompts
@@ -47,7 +47,7 @@ def test_grpo_stores_groups_advantages_and_references(tmp_path, run_on_ranks):
     write_rows(tmp_path / "sums.jsonl", [{"prompt": f"{i} and one", "answer": i + 1} for i in range(20)])
     options = [f"data.path={tmp_path / 'sums.jsonl'}", f"reward.sources=[{runs.letters}]", "method=grpo"]
     runs.run(tmp_path / "run", *options, "ppo.num_iterations=1", "ppo.rollout_batch_size=8", "ppo.samples_per_prompt=4")
-    responses = read_responses(rollout_files(tmp_path / "run")[1]).responses
+    responses = list(stream_responses(rollout_files(tmp_path / "run")[1]))
     assert [response.group for response in responses] == [0] * 4 + [1] * 4
     for response in responses:
         scores = [other.score for other in responses if other.group == response.group]

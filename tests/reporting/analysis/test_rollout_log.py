@@ -6,7 +6,7 @@ import pytest
 
 from rlhf_cli.common import notices
 from rlhf_cli.reporting.analysis.rollout_log import RolloutLog, describe_limit, group_text
-from rlhf_cli.reporting.analysis.stored import read_responses, rollout_files
+from rlhf_cli.reporting.analysis.stored import rollout_files, stream_responses
 
 ROWS = [{"group": i // 2, "response": "x" * 55} for i in range(8)]
 
@@ -20,7 +20,7 @@ def write(run_dir, first, last, max_bytes, num_iterations=4):
 
 
 def sizes(run_dir):
-    return {number: len(read_responses(path).responses) for number, path in rollout_files(run_dir).items()}
+    return {number: len(list(stream_responses(path))) for number, path in rollout_files(run_dir).items()}
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Reading stored responses."""
 
 from rlhf_cli.common.files import write_rows
-from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses, training_files
+from rlhf_cli.reporting.analysis.stored import evaluation_files, stream_responses, training_files
 
 
 def test_files_of_every_layout_get_their_number_in_the_log(tmp_path):
@@ -29,8 +29,9 @@ def test_old_corrupt_and_unfinished_rows(tmp_path):
     ]
     write_rows(path, rows)
     path.write_text(path.read_text() + '{"prompt": "unfini')
-    responses, corrupt_lines = read_responses(path)
+    corrupt_lines = []
+    responses = list(stream_responses(path, corrupt_lines.append))
     assert [(response.text, response.group) for response in responses] == [("x", 0), ("a", 0), ("y", 1)]
     assert (responses[0].by_source, responses[0].score, responses[0].num_tokens) == ({"a": 1.0}, None, None)
     assert corrupt_lines == [3]
-    assert read_responses(tmp_path / "removed.jsonl") == ([], [])
+    assert list(stream_responses(tmp_path / "removed.jsonl")) == []

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.stages.rl import SelectionPlan
-from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses
+from rlhf_cli.reporting.analysis.stored import evaluation_files, stream_responses
 from rlhf_cli.reporting.closing import describe_metrics
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.reporting.tables import kl_cell, measure_name, with_error, with_interval
@@ -71,7 +71,7 @@ def describe_last_policy(state: RlState, outcome: Outcome, measure: str | None, 
     facts = [] if gain is None else [f"gain {with_interval(gain)}"]
     title = ", ".join([f"The last policy is {path}", *facts, *_truncated(state.last_eval)])
     file = evaluation_files(path.parent).get(state.iteration)
-    responses = read_responses(file).responses if file else []
+    responses = list(stream_responses(file)) if file else []
     responses.sort(key=lambda response: not outcome.faults.keys() & response.row.get("signs", ()))
     return "\n".join([f"{title}. Its responses include:", *(f"  {_excerpt(each.text)}" for each in responses[:2])])
 
