@@ -177,6 +177,9 @@ def test_a_model_of_shuffled_labels_is_called_so_by_every_later_stage(policy, tm
     assert found["warning"] not in capfd.readouterr().out
     rlhf("ppo", *words, source, "ppo.num_iterations=1", "ppo.rollout_batch_size=8")
     assert alarms(tmp_path / "ppo")["weak_reward_model"].endswith(found["warning"])
+    policies = f"evaluate.policies=[{policy},{tmp_path / 'ppo'}]"
+    rlhf("evaluate", policies, *words[1:3], source, f"run_dir={tmp_path / 'compared'}")
+    assert alarms(tmp_path / "compared")["weak_reward_model"].endswith(found["warning"])
     rlhf("report", rm, f"out={tmp_path}/report.html")
     assert found["text"].partition(",")[0] in (tmp_path / "report.html").read_text()
 

@@ -14,7 +14,7 @@ from rlhf_cli.store.artifacts import locate
 
 
 def stored_verdicts(config: RewardConfig) -> Iterator[tuple[str, str]]:
-    """Yield the name and the verdict of each reward model that has one, and warn of a weak one that is trained on."""
+    """Yield the name and the verdict of each reward model that has one, and warn of a weak one that has a weight."""
     for number, (name, source) in enumerate(zip(source_names(config.sources), config.sources, strict=True)):
         if not source.is_model:
             continue

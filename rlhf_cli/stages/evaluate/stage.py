@@ -57,6 +57,7 @@ from rlhf_cli.reward.judge.pairs import (
 )
 from rlhf_cli.reward.judge.position import BothOrders, position_bias
 from rlhf_cli.reward.model.checks import check_model_inputs, check_response_limit
+from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
 from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups
@@ -105,6 +106,8 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     from_main(lambda: _check_coverage(config, questions))
     sources = check_rewards(config, questions).sources
     from_main(lambda: check_reward_models(config, questions))
+    for name, verdict in stored_verdicts(config.reward):
+        run.detail(f"reward {name}: {verdict}")
     require_cell_types(run, questions.info, sources)
     preferences = from_main(lambda: annotated_pairs(config))
     processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
