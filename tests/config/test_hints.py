@@ -36,6 +36,7 @@ MEANT = """
 grpo train.max_steps=4 -> grpo.num_iterations
 grpo num_train_epochs=1 -> train.epochs
 grpo train.global_batch_size=16 -> grpo.rollout_batch_size
+raft ppo.rollout_batch_size=16 -> raft.batch_size
 grpo grpo.num_generations=4 -> use grpo.samples_per_prompt
 grpo ppo.num_generations=4 -> use ppo.samples_per_prompt
 grpo grpo.kl_cof=1 -> did you mean grpo.kl_coef?

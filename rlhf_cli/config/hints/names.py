@@ -77,6 +77,7 @@ SAME = {
     "generation.vllm.memory": "vllm_gpu_memory_utilization gpu_memory_utilization",
     "generation.vllm.tensor_parallel": "vllm_tensor_parallel_size tensor_parallel_size tensor_model_parallel_size",
     "ppo.rollout_batch_size": "train.global_batch_size",
+    "raft.batch_size": "ppo.rollout_batch_size",
     "distill.batch_size": "train.global_batch_size ppo.rollout_batch_size",
     "train.global_batch_size": f"{_BATCH} train_batch_size ppo.rollout_batch_size",
     "train.micro_batch_size": "micro_batch_size micro_train_batch_size micro_batch ppo_micro_batch_size_per_gpu",
