@@ -35,8 +35,8 @@ has its final metrics and all warnings that affect its result.
 A run is killed if its process is gone from this node, and unresponsive if it has shown no sign of life for five
 minutes on another.
 
-A run is outdated if a model, data or code that it read has changed since, or comes from an outdated run. Repeat its
-command with resume=redo to run it again, or with resume=keep to accept it."""
+A run is outdated if a model, data or code that it read has changed since, or comes from an outdated run. Beginning
+with the earliest outdated run, repeat each command with resume=redo to run it again, or resume=keep to accept it."""
 FLAGS = ("--json",)
 COLUMNS = ("run", "stage", "state", "result", "parents", "size")
 EXPENDABLE = ("parents", "size", "stage")  # omitted in this order until the table fits the terminal
