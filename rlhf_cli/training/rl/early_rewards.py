@@ -23,6 +23,7 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.distributed.ranks import broadcast_object, gather_objects
 from rlhf_cli.reward.background import BackgroundScorer
 from rlhf_cli.reward.distributed import gather_results, on_main_rank
+from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, pack_groups, scored_response
 from rlhf_cli.reward.where import score_applicable
 from rlhf_cli.rollout import storage
@@ -61,7 +62,7 @@ class EarlyRewards:
         self._calls: defaultdict[int, list[tuple[BackgroundScorer, range]]] = defaultdict(list)
         rewards = models.rewards.subset(held_out_only=False)
         for source, settings in zip(rewards.sources, rewards.config.sources, strict=True):
-            method = partial(source.score, is_part=True) if settings.kind.is_central else source.score
+            method = partial(source.score, is_part=True) if isinstance(source, JudgeSource) else source.score
             score = partial(score_applicable, settings, method)
             if settings.kind.is_central:
                 self.judges.append(BackgroundScorer(source, joins=True, score=score))
