@@ -1,7 +1,8 @@
 """Find the totals rows of a table by their form, in any language.
 
 Such a row ends the table, its only text is a label of up to three words, and it has the sum or the count of a column,
-or two cells that are unlike their columns: a gap in a full column, or a number among texts.
+or two cells that are unlike their columns: a gap in a full column, or a number among texts. Further rows with only
+a label, such as an average, may follow it.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from rlhf_cli.data.rows import Row, RowError
 
 LABEL = re.compile(r"[^\s\d.?!。？！]{1,15}(\s[^\s\d.?!。？！]{1,15}){0,2}")
 NUMBER = re.compile(r"\W{0,3}\d[\d.,'\s]{0,30}\W{0,2}")  # with any sign, separators and currency
-DECORATION = re.compile(r"[^\d.,-]|,(?=\d{3}\b)")  # of a number: currencies, and separators of thousands
+DECORATION = re.compile(r"[^\d.,-]|(?<!\b0),(?=\d{3}\b)")  # of a number: currencies, and separators of thousands
 FEWEST_ROWS = 2
+MOST_TOTALS = 3
 FEWEST_ADDENDS = 3  # row numbers start with 1 + 2 = 3
 
 
@@ -59,7 +61,8 @@ def rejecting_totals(rows: Rows) -> Rows:
     num_rows = 0
     suspects: list[Row] = []
     for row in rows:
-        if isinstance(row, Row) and num_rows >= FEWEST_ROWS and _looks_like_totals(row, columns, num_rows):
+        fits = num_rows >= FEWEST_ROWS and len(suspects) < MOST_TOTALS
+        if fits and isinstance(row, Row) and _has_only_a_label(row) and (suspects or _sums_up(row, columns, num_rows)):
             suspects.append(row)
             continue
         for held in (*suspects, row):
@@ -74,12 +77,14 @@ def rejecting_totals(rows: Rows) -> Rows:
         yield RowError(row.source, "a totals row", f"got {cells!r:.60}; delete it, or move it up if it is data")
 
 
-def _looks_like_totals(row: Row, columns: Mapping[str, _Column], num_rows: int) -> bool:
-    cells = [(columns[name], cell.strip()) for name, cell in row.values.items()]
-    filled = filter(None, [*row.unnamed, *(cell for _, cell in cells)])
+def _has_only_a_label(row: Row) -> bool:
+    filled = filter(None, map(str.strip, [*row.unnamed, *row.values.values()]))
     texts = [cell for cell in filled if not NUMBER.fullmatch(cell)]
-    if len(texts) != 1 or not LABEL.fullmatch(texts[0]):
-        return False
+    return len(texts) == 1 and bool(LABEL.fullmatch(texts[0]))
+
+
+def _sums_up(row: Row, columns: Mapping[str, _Column], num_rows: int) -> bool:
+    cells = [(columns[name], cell.strip()) for name, cell in row.values.items()]
     num_unlike = sum(column.is_unlike(cell, num_rows) for column, cell in cells)
     return num_unlike >= 2 or any(column.is_summed_by(cell) for column, cell in cells)
 
