@@ -286,7 +286,7 @@ def test_from_the_page_to_the_summary_and_sft(browser: Browser, tmp_path: Path, 
     raters.annotate("data.path=a.jsonl", "run_dir=labels", "annotate.port=0")
     assert all(f"│ {name} " in raters.printed for name in policies)
     assert "rewritten responses: 1" in raters.printed
-    (file,) = open_source(DataConfig(), "labels").files
+    (file,) = open_source(DataConfig(), "labels/rewritten.jsonl").files
     assert [row["response"] for row in rows(file)] == ["Better."]
 
 
