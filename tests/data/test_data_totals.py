@@ -35,9 +35,12 @@ def read(path, text, **options):
         (SUMS, "Total|18|21/Average|6|7"),
         ("prompt|share/Sing|0,125/Dance|0,5/Act|0,25", "Total|0,875"),
         (ANSWERS, "Count|3"),
+        (ANSWERS, "Total|12"),
+        ("prompt|response/Tree?|Oak/2+2?|4/Say hi|Hello", "Total|12"),
         ("prompt|cost/Sing|$500/Dance|$1,000/Act|$250.50", "Total|$1,750.50"),
         ("prompt|response/Tree?|Oak/Flower?|Rose/Herb?|Mint", "Total|3"),
         ("|prompt|response/0|Tree?|Oak/1|Flower?|Rose/2|Herb?|Mint", "Total|3|3"),
+        ("id|prompt|response/0|Tree?|Oak/1|Flower?|Rose/2|Herb?|Mint", "4|Total|12"),
     ],
 )
 def test_a_totals_row_is_a_bad_row(tmp_path, suffix, table, totals):
@@ -61,7 +64,8 @@ def test_a_totals_row_is_a_bad_row(tmp_path, suffix, table, totals):
         "prompt|id/Hi|1/Hey|2/Hello|3",
         "prompt|note/Hi|/Hey|casual/Hello|",
         "prompt/Sum/Mean/Total",
-        f"{ANSWERS}/Spider legs|8",
+        f"{ANSWERS}/Spider legs?|8",
+        f"{ANSWERS}/Spider legs|8/Fruit?|Pear",
         f"{ANSWERS}/1984|George Orwell",
         "text|label|comment/Good film|4|fun/Bad film|1|dull/Fine|3|",
         "text|label/Good|1/Bad|-1/Great|1/Poor|-1/Okay|0",

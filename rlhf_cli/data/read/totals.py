@@ -1,8 +1,7 @@
 """Find the totals rows of a table by their form, in any language.
 
-Such a row ends the table, its only text is a label of up to three words, and it has the sum or the count of a column,
-or two cells that are unlike their columns: a gap in a full column, or a number among texts. Further rows with only
-a label, such as an average, may follow it.
+Such a row ends the table, and its only text is a label of up to three words, followed by a column's sum, a number in a
+column of texts, or gaps in two full columns. Further rows with only a label, such as an average, may follow it.
 """
 
 from __future__ import annotations
@@ -42,17 +41,15 @@ class _Column:
         self.total += value
 
     def is_summed_by(self, cell: str) -> bool:
-        """Whether a cell has the sum of a column of numbers, or the count of a column of texts."""
+        """Whether a cell has the sum of a column of numbers, or any number, such as a count, for a column of texts."""
         if not NUMBER.fullmatch(cell):
             return False
         if self.num_texts > self.num_numbers:
-            return _value(cell) == self.num_texts + self.num_numbers
+            return True
         return self.num_addends >= FEWEST_ADDENDS and self.total != 0 and math.isclose(_value(cell), self.total)
 
-    def is_unlike(self, cell: str, num_rows: int) -> bool:
-        if not cell:
-            return self.num_texts + self.num_numbers == num_rows
-        return bool(NUMBER.fullmatch(cell)) and self.num_texts > self.num_numbers
+    def is_full(self, num_rows: int) -> bool:
+        return self.num_texts + self.num_numbers == num_rows
 
 
 def rejecting_totals(rows: Rows) -> Rows:
@@ -74,7 +71,7 @@ def rejecting_totals(rows: Rows) -> Rows:
         suspects.clear()
     for row in suspects:
         cells = ", ".join([*row.unnamed, *row.values.values()])
-        yield RowError(row.source, "a totals row", f"got {cells!r:.60}; delete it, or move it up if it is data")
+        yield RowError(row.source, "a totals row", f"got {cells!r:.60} (if it is data, move it up)")
 
 
 def _has_only_a_label(row: Row) -> bool:
@@ -85,8 +82,10 @@ def _has_only_a_label(row: Row) -> bool:
 
 def _sums_up(row: Row, columns: Mapping[str, _Column], num_rows: int) -> bool:
     cells = [(columns[name], cell.strip()) for name, cell in row.values.items()]
-    num_unlike = sum(column.is_unlike(cell, num_rows) for column, cell in cells)
-    return num_unlike >= 2 or any(column.is_summed_by(cell) for column, cell in cells)
+    label = next((index for index, (_, cell) in enumerate(cells) if LABEL.fullmatch(cell)), 0)
+    cells = cells[label:]
+    num_gaps = sum(column.is_full(num_rows) for column, cell in cells if not cell)
+    return num_gaps >= 2 or any(column.is_summed_by(cell) for column, cell in cells)
 
 
 def _value(cell: str) -> float:
