@@ -399,7 +399,7 @@ def beyond_vllm(config: GeneratingConfig) -> list[str]:
     is_set = {
         "model.quantization": config.model.quantization != "none",
         "model.trust_remote_code": config.model.trust_remote_code,  # it gets no code from us
-        # It would go on behind a stop string.
+        # It would continue after a stop string.
         "generation.min_new_tokens": isinstance(config, RlConfig) and config.generation.min_new_tokens > 0,
     }
     return [key for key, value in is_set.items() if value]
