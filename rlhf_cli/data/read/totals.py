@@ -1,7 +1,8 @@
 """Find the totals rows of a table by their form, in any language.
 
-Such a row ends the table, and its only text is a label of up to three words, followed by a column's sum, a number in a
-column of texts, or gaps in two full columns. Further rows with only a label, such as an average, may follow it.
+Such a row ends the table, its only text is a label of up to three words, and it has the sum of three or more cells, a
+number in a column of texts, or gaps in two full columns. Two more rows with only a label, such as an average, may
+follow it.
 """
 
 from __future__ import annotations
@@ -82,8 +83,6 @@ def _has_only_a_label(row: Row) -> bool:
 
 def _sums_up(row: Row, columns: Mapping[str, _Column], num_rows: int) -> bool:
     cells = [(columns[name], cell.strip()) for name, cell in row.values.items()]
-    label = next((index for index, (_, cell) in enumerate(cells) if LABEL.fullmatch(cell)), 0)
-    cells = cells[label:]
     num_gaps = sum(column.is_full(num_rows) for column, cell in cells if not cell)
     return num_gaps >= 2 or any(column.is_summed_by(cell) for column, cell in cells)
 
