@@ -49,6 +49,7 @@ MATH = (
     "data.path=problems.jsonl",
     "data.eval_path=held_out_problems.jsonl",
     "data.validation_split_percentage=0",
+    "generation.vllm.offload_trainer=null",  # the recipe sets it, but the replay has the built-in engine
 )
 RECIPES = {
     "raft": Recipe("raft.batch_size", 450, 4898, 3, CHAT),
