@@ -350,7 +350,7 @@ def _piece(source: ComparisonRows, sequence: int, first: int) -> _Piece:
     ids = source.ids(sequence)
     offset = int(source.offsets[sequence])
     trained = source.trained[offset + first + 1 : offset + len(ids)]
-    targets = np.append(np.where(trained, ids[first + 1 :], IGNORED), IGNORED)
+    targets = np.append(np.where(trained, ids[first + 1 :], IGNORED), [IGNORED])
     return _Piece(ids[first:], np.arange(first, len(ids)), targets)
 
 
