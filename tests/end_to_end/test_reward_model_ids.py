@@ -167,6 +167,8 @@ def test_every_stage_gives_a_reward_model_the_same_ids(name, tmp_path, run_on_ra
     assert (len(expected), len(expected - trained)) == (NUM_ROWS, 2), "rm drops the two blank responses"
 
     sampling = f"{source} data.path={data} generation.max_new_tokens=32 data.max_prompt_length=200"
+    if not (form.content or form.is_transcript):
+        sampling += " data.strict_template=false"  # the policy has no template
     assert ids_in("evaluate", f"{sampling} evaluate.policies=[{policy}]") == expected
     ppo = f"ppo.num_iterations=1 ppo.rollout_batch_size={2 * NUM_ROWS} ppo.samples_per_prompt=2"
     raft = f"raft.num_iterations=1 raft.batch_size={NUM_ROWS} raft.top_fraction=0.5"
