@@ -38,7 +38,7 @@ from tests.support.stored_runs import accepted_plan
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version
 IN_EVERY_RELEASE = ("sft", "ppo", "raft")
-GAINS = ("eval_reward_before", "eval_gain", "eval_gain_stderr")  # a regraded run has none
+GAINS = ("eval_reward_before", "eval_gain", "eval_gain_stderr")
 UNSTABLE = ("alarm/", "rollout/prefilled_tokens", "rollout/slot_use", "rollout/decode_steps")
 COMMANDS = {release: read_json(release, "commands.json") for release in RELEASES}
 
@@ -109,8 +109,22 @@ def names_in(run_dir: Path) -> set[str]:
     manifest.pop("conventions", None)  # only of a run that keeps them
     logged = {name for line in read_metrics(run_dir) for name in line if not name.startswith("alarm/")}
     names = {*manifest, *(f"final {name}" for name in manifest["metrics"]), *(f"logged {name}" for name in logged)}
-    is_regraded = regraded_types(manifest["grading"], ["model"]) and manifest["stage"] in ("ppo", "raft")
-    return {name for name in names if not (is_regraded and name.endswith(GAINS))}
+    lost = lost_gains(run_dir)
+    return {name for name in names if not name.endswith(lost)}
+
+
+def lost_gains(run_dir: Path) -> tuple[str, ...]:
+    """The metrics that a resume omits, because one of the run's reward sources now scores differently."""
+    manifest = read_manifest(run_dir)
+    if manifest["stage"] not in ("ppo", "raft"):
+        return ()
+    types = [source["type"] for source in StoredRun.open(run_dir).config["reward"]["sources"]]
+    return GAINS if regraded_types(manifest["grading"], types or ["environment"]) else ()
+
+
+def repeatable_metrics(run_dir: Path) -> list[dict]:
+    lost = lost_gains(run_dir)
+    return [{name: value for name, value in line.items() if name not in lost} for line in read_metrics(run_dir)]
 
 
 def losses(run_dir: Path) -> list[float]:
@@ -375,7 +389,7 @@ def test_rl_runs_resume_with_their_evaluations_or_keep_their_best_weights(rlhf, 
 def test_runs_resume_with_the_stored_metrics(rlhf, name):
     run_dir = Path("runs", name)
     names = names_in(run_dir)
-    expected = read_metrics(run_dir)
+    expected = repeatable_metrics(run_dir)
     if name == "kto":  # the stored 0.162 treats the responses to one prompt as independent
         expected[-1]["eval_rewards/auc_stderr"] = 0.17815
     (checkpoint,) = run_dir.glob("checkpoints/step_*")
@@ -396,7 +410,7 @@ def test_grpo_resumes_with_its_responses_in_flight_and_its_reward_convention(rlh
     # Since 0.9.0, `sampled` is an index into another file.
     begun = [row for row in in_flight if isinstance(row["sampled"], int) or row["sampled"]["token_ids"]]
     assert {"finished" in row for row in begun} == {True, False}
-    expected = read_metrics(run_dir)
+    expected = repeatable_metrics(run_dir)
     assert 0 < expected[-1]["rollout/lag"] < 1, "the fraction of tokens that were generated before the checkpoint"
     samples = run_dir / "samples/iteration_00000001.jsonl"
     stored = rows_of(samples)
