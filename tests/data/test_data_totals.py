@@ -67,7 +67,7 @@ def test_a_totals_row_is_a_bad_row(tmp_path, suffix, table, totals):
         "prompt/Sum/Mean/Total",
         f"{ANSWERS}/Spider legs?|8",
         f"{ANSWERS}/Spider legs|8/Fruit?|Pear",
-        f"{ANSWERS}/1984|A novel by George Orwell",
+        f"{ANSWERS}/1984|George Orwell",
         "text|label|comment/Good film|4|fun/Bad film|1|dull/Fine|3|",
         "text|label/Good|1/Bad|-1/Great|1/Poor|-1/Okay|0",
         "text|label/Good film|1/Bad film|0/Fine|1",

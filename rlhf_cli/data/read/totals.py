@@ -1,8 +1,8 @@
 """Find the totals rows of a table by their form, in any language.
 
-Such a row ends the table, its only text is a label of up to three words, and it has the sum of three or more cells, a
-number in a column of texts, or gaps in two full columns. Two more rows with only a label, such as an average, may
-follow it.
+Such a row ends the table, its only text is a label of up to three words, and it has the sum of three or more cells,
+gaps in two full columns, or after the label a number in a column of texts. Two more rows with only a label, such as an
+average, may follow it.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ class _Column:
         self.num_addends += value != 0
         self.total += value
 
-    def is_summed_by(self, cell: str) -> bool:
+    def is_summed_by(self, cell: str, follows_label: bool) -> bool:
         """Whether a cell has the sum of a column of numbers, or any number, such as a count, for a column of texts."""
         if not NUMBER.fullmatch(cell):
             return False
         if self.num_texts > self.num_numbers:
-            return True
+            return follows_label
         return self.num_addends >= FEWEST_ADDENDS and self.total != 0 and math.isclose(_value(cell), self.total)
 
     def is_full(self, num_rows: int) -> bool:
@@ -84,7 +84,8 @@ def _has_only_a_label(row: Row) -> bool:
 def _sums_up(row: Row, columns: Mapping[str, _Column], num_rows: int) -> bool:
     cells = [(columns[name], cell.strip()) for name, cell in row.values.items()]
     num_gaps = sum(column.is_full(num_rows) for column, cell in cells if not cell)
-    return num_gaps >= 2 or any(column.is_summed_by(cell) for column, cell in cells)
+    label = next((index for index, (_, cell) in enumerate(cells) if LABEL.fullmatch(cell)), -1)
+    return num_gaps >= 2 or any(column.is_summed_by(cell, index > label) for index, (column, cell) in enumerate(cells))
 
 
 def _value(cell: str) -> float:
