@@ -1,3 +1,3 @@
 """The RLHF pipeline as one command line: sft, rm, merge-lora, ppo, raft."""
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"

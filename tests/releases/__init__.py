@@ -16,6 +16,9 @@ FOLDER = Path(__file__).parent
 ROOT_PLACEHOLDER = b"@ROOT@"
 RELEASES = sorted((path.name.removesuffix(".tar.xz") for path in FOLDER.glob("[0-9]*.tar.xz")), key=Version)
 LAYOUTS = "layouts"  # the archive of `layouts.py`
+# An unfinished annotation, and the notes that its rater has not yet sent with a verdict.
+ANNOTATE = "annotate data.path=responses.jsonl annotate.mode=compare annotate.port=0 run_dir=runs/annotate_half"
+DRAFT = {"comment": "too short", "rewritten": "a red cat", "open": "rewritten"}
 
 
 @cache

@@ -22,9 +22,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.releases import FOLDER, ROOT_PLACEHOLDER, judge
+from tests.releases import ANNOTATE, DRAFT, FOLDER, ROOT_PLACEHOLDER, judge
 from tests.support.agent_cases import write_agents
 from tests.support.image_families import write_image, write_image_model
+from tests.support.studies import ask, judgement
 from tests.support.tool_cases import write_calling_policy, write_tools
 
 WORDS = ["red", "green", "blue", "cat", "dog", "bird", "runs", "sleeps", "sings", "here", "there", "today"]
@@ -177,6 +178,21 @@ def interrupt_raft(work: Path, environment: dict[str, str]) -> None:
     assert 80 < step < 160, f"not stopped within iteration 2, but at step {step}"
 
 
+def interrupt_annotation(work: Path, environment: dict[str, str]) -> None:
+    """Annotate in runs/annotate_half, and stop after one judgement and a draft for the next item."""
+    rows = [{"prompt": prompt, "response": response} for prompt in WORDS[:3] for response in WORDS[3:5]]
+    (work / "responses.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    command = [sys.executable, "-m", "rlhf_cli", *ANNOTATE.split()]
+    with subprocess.Popen(command, cwd=work, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            address = next(found[0] for line in process.stdout if (found := re.search(r"http://\S+", line)))
+            state = ask(address, "judge", judgement(ask(address).state, {"ranks": [1, 2], "verdict": "better"})).state
+            assert ask(address, "draft", {"ticket": state["showing"]["ticket"], "changes": DRAFT}).status == 200
+        finally:
+            process.terminate()
+            process.communicate()
+
+
 def make_runs(tree: Path, work: Path, variables: dict[str, str]) -> None:
     environment = os.environ | variables | {"PYTHONPATH": str(tree), "RLHF_CACHE": "cache", "CUDA_VISIBLE_DEVICES": ""}
     succeeded = {}
@@ -190,6 +206,7 @@ def make_runs(tree: Path, work: Path, variables: dict[str, str]) -> None:
         interrupt_raft(work, environment)
     for name in succeeded.keys() & EVALUATED:
         interrupt_evaluated(name, work, environment)
+    interrupt_annotation(work, environment)
     (work / "commands.json").write_text(json.dumps(succeeded))
     with (work / "interface.json").open("w") as file:
         subprocess.run([sys.executable, FOLDER / "interface.py"], cwd=work, env=environment, stdout=file, check=True)

@@ -28,9 +28,11 @@ from rlhf_cli.reporting.analysis.findings import read_findings
 from rlhf_cli.reporting.analysis.stored import evaluation_files, stream_responses, training_files
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.stages.annotate.desk import Desk
+from rlhf_cli.stages.annotate.study import Study
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
+from tests.releases import ANNOTATE, DRAFT, RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
 from tests.support.ranks import fork_context
 from tests.support.same_runs import timeless
@@ -538,7 +540,7 @@ def test_an_evaluation_reuses_its_responses(rlhf, release, name):
     responses = {path: path.read_bytes() for path in run_dir.glob(".parts/*/written_*")}
     before = json.loads((run_dir / "evaluation.json").read_text())
     (run_dir / "responses.jsonl").unlink()
-    for path in run_dir.glob(".parts/*/made.json"):
+    for path in run_dir.glob(".parts/*/made.json") if is_before(release, "0.11.0") else ():  # they scored differently
         if isinstance(made := json.loads(path.read_text()), dict) and "by_source" in made:
             stale = {source: [99] * len(values) for source, values in made["by_source"].items()}
             path.write_text(json.dumps(made | {"by_source": stale}))
@@ -559,6 +561,16 @@ def test_a_stored_config_generates_the_same_responses(stored, forked_rank, name)
     expected, found = (rows_of(Path("runs", run, "responses.jsonl")) for run in (name, "again"))
     assert [row["response"] for row in found] == [row["response"] for row in expected]
     assert names_in(Path("runs/again")) >= names_in(Path("runs", name))
+
+
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.11.0") :])
+def test_an_annotation_resumes_with_its_judgement_and_its_draft(stored):
+    run_dir = Path("runs/annotate_half")
+    stage, *words = ANNOTATE.split()
+    composed = compose_stage(stage, words)
+    assert accepted_plan(run_dir, composed.values, "auto").state == "unfinished"
+    state = Desk(Study(run_dir, composed.config.annotate), run_dir, print).state("me")
+    assert (state["judged"], state["showing"]["notes"]) == (1, DRAFT | {"flags": []})
 
 
 # --- tools and judges
@@ -615,7 +627,7 @@ def test_raft_with_an_environment_resumes_within_an_iteration(rlhf, name):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("grpo_judge"))
-def test_grpo_keeps_its_stored_verdicts_and_asks_new_questions(questions, rlhf, name):
+def test_grpo_keeps_its_stored_verdicts_and_asks_new_questions(questions, rlhf, release, name):
     run_dir = Path("runs", name)
     expected = read_metrics(run_dir)[-1]
     assert expected["reward_stats/judge/requests"] > 0
@@ -626,7 +638,8 @@ def test_grpo_keeps_its_stored_verdicts_and_asks_new_questions(questions, rlhf, 
 
     found = rows_of(run_dir / "verdicts.jsonl")
     assert found[: len(stored)] == stored
-    assert len(found) - len(stored) == len(questions) > 0
+    assert len(found) - len(stored) == len(questions)
+    assert bool(questions) == is_before(release, "0.11.0"), "those asked in other words"
     assert 0 <= read_metrics(run_dir)[-1]["reward/judge"] <= 1
 
 
@@ -652,7 +665,8 @@ def test_an_evaluation_reuses_its_episodes_and_keeps_its_verdicts(questions, rlh
 
     rlhf(name)
 
-    assert rows_of(run_dir / "verdicts.jsonl")[: -len(questions)] == stored
+    found = rows_of(run_dir / "verdicts.jsonl")
+    assert (found[: len(stored)], len(found) - len(stored)) == (stored, len(questions))
     if is_before(release, "0.6.0"):  # its episodes are generated again
         return
     assert episodes(rows_of(run_dir / "responses.jsonl")) == episodes(responses)

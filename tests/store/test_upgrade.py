@@ -92,7 +92,8 @@ def test_a_resume_writes_what_was_read_and_keeps_the_originals(release, name, tm
     assert yaml.safe_load((run_dir / "config.yaml").read_text()) == run.config
     originals = {path.name: path.read_bytes() for path in run_dir.glob(".before_upgrade/*/*")}
     assert originals.items() <= stored.items()
-    assert originals.keys() >= {"config.yaml", "manifest.json", "metrics.jsonl"}
+    is_current = json.loads(stored["manifest.json"])["schema_version"] == MANIFEST_VERSION
+    assert originals.keys() >= (set() if is_current else {"config.yaml", "manifest.json", "metrics.jsonl"})
     stage, *words = read_json(release, "commands.json")[name]
     assert step_of(stage, *words, "resume=redo") is Step.RESUME
 
@@ -138,7 +139,7 @@ def test_a_removed_option_or_value_gets_one_error_with_its_step(key, value):
         assert (problem.key, step in problem.message) == (key, True)
 
 
-@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]])
+@pytest.mark.parametrize("release", ["0.1.0", "0.10.0"])
 def test_stored_metrics_get_todays_names(release, tmp_path):
     unpack(release, tmp_path)
     for name, renamed in (("ppo", ["episode", "lr"]), ("raft", ["raft/length"]), ("sft", ["tokens"])):
