@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 TRAITS = "rlhf_loss_traits"  # the attribute that `policy_loss` sets
@@ -21,6 +22,7 @@ class AdvantageInputs:
         mask: True for sampled tokens; (R, T) bool.
         groups: Equal for the responses to one prompt, which are consecutive; (R,) int64.
         values: The critic's value before each token; (R, T) fp32, or None without a critic.
+        penalties: The KL and length penalties, which are already subtracted from `rewards`; (R,) fp64.
     """
 
     rewards: Tensor
@@ -28,6 +30,7 @@ class AdvantageInputs:
     mask: Tensor
     groups: Tensor
     values: Tensor | None
+    penalties: Tensor = field(default_factory=lambda: torch.zeros(()))
 
 
 @dataclass(frozen=True)

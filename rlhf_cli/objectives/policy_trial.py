@@ -118,4 +118,5 @@ def _advantage_batch(ppo: PpoMethodConfig, rewards: Tensor) -> AdvantageInputs:
     mask = positions < lengths[:, None]
     token_rewards = (rewards[:, None] * (positions == lengths[:, None] - 1)).float()
     values = torch.rand(mask.shape, generator=torch.Generator().manual_seed(0)) * mask
-    return AdvantageInputs(rewards, token_rewards, mask, groups, values if ppo.has_critic else None)
+    penalties = torch.zeros_like(rewards)
+    return AdvantageInputs(rewards, token_rewards, mask, groups, values if ppo.has_critic else None, penalties)

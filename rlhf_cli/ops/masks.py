@@ -27,16 +27,15 @@ def masked_variance(values: Tensor, keep_mask: Tensor) -> float:
     return float((kept - kept.mean()).square().mean()) if len(kept) else 0.0
 
 
-def whiten(values: Tensor, keep_mask: Tensor, shift_mean: bool = True) -> Tensor:
-    """(values − mean) / sqrt(var + 1e-8) over the kept entries, the same shape; 0 where dropped.
+def whiten(values: Tensor, keep_mask: Tensor, divisor: float, shift_mean: bool = True) -> Tensor:
+    """(values − mean) / divisor over the kept entries, the same shape; 0 where dropped.
 
-    var is the biased variance. shift_mean=False adds the mean back afterwards.
+    shift_mean=False adds the mean back afterwards.
     """
-    # In fp64, and from the deviations: E[x²] − E[x]² loses digits when |mean| >> std.
-    wide = values.double()
+    wide = values.double()  # fp32 loses digits when |mean| >> std
     mean = masked_mean(wide, keep_mask)
     whitened = wide - mean
-    whitened *= torch.rsqrt(masked_mean(whitened.square(), keep_mask) + 1e-8)
+    whitened /= divisor
     if not shift_mean:
         whitened = whitened + mean
     return whitened.to(values.dtype).where(keep_mask, 0.0)

@@ -62,6 +62,15 @@ def group_minimum(values: Tensor, groups: Tensor, keep_mask: Tensor) -> Tensor:
     return torch.full_like(values, math.inf).scatter_reduce(0, numbers, kept, "amin")[numbers]
 
 
+def penalty_unit(rewards: Tensor) -> float:
+    """Return the size against which a penalty is small or large: the standard deviation of rewards (N,), at least 1.
+
+    The floor is the scale of normalized rewards and of verifiers. It holds when nearly all rewards are equal.
+    """
+    known = rewards[~rewards.isnan()]
+    return max(1.0, float(known.std())) if len(known) > 1 else 1.0
+
+
 def pairwise_accuracy(differences: Any) -> Any:
     """Turn an array or tensor of score differences into 1 for a win, ½ for a tie and 0 for a loss."""
     return (differences > 0) + 0.5 * (differences == 0)

@@ -16,11 +16,16 @@ from rlhf_cli.objectives import AdvantageInputs
 from rlhf_cli.objectives.function import ObjectiveFunction, describe_value
 from rlhf_cli.objectives.policy_trial import try_estimator
 from rlhf_cli.ops.gae import compute_gae
-from rlhf_cli.ops.masks import masked_mean, whiten
+from rlhf_cli.ops.masks import masked_mean, masked_variance, whiten
+from rlhf_cli.ops.ranking import penalty_unit
 from rlhf_cli.options.schema import PpoMethodConfig
 
 # Added to a group's standard deviation, as in TRL, so that rounding errors in equal rewards stay small.
 GROUP_STD_FLOOR = 1e-4
+VARIANCE_FLOOR = 1e-8  # likewise for whitening
+# Penalties may vary this many times as much as the rewards before advantages shrink. DAPO's length penalty never
+# does in a group of eight with right and wrong answers.
+MAX_PENALTY_RATIO = 2.0
 
 
 def gae(batch: AdvantageInputs, gamma: float, lam: float) -> Tensor:
@@ -46,12 +51,24 @@ def grpo(batch: AdvantageInputs, group_std: bool) -> Tensor:
     Args:
         group_std: Divide by the group's unbiased standard deviation. Dr. GRPO does not (arXiv 2503.20783, eq. 3).
     """
-    sums, sizes = _group_sums(batch.rewards, batch.groups)
-    deviations = batch.rewards - sums / sizes
+    deviations = _deviations(batch.rewards, batch.groups)
     if not group_std:
         return deviations
-    variance = _group_sums(deviations.square(), batch.groups)[0] / (sizes - 1).clamp(min=1)
-    return deviations / (variance.sqrt() + GROUP_STD_FLOOR)
+    task_scores = batch.rewards + batch.penalties
+    std, task_std, penalty_std = (
+        _group_std(values, batch.groups) for values in (batch.rewards, task_scores, task_scores - batch.rewards)
+    )
+    return deviations / _divisor(std + GROUP_STD_FLOOR, task_std, penalty_std, penalty_unit(task_scores))
+
+
+def _divisor(std: Tensor, task_std: Tensor, penalty_std: Tensor, unit: float) -> Tensor:
+    """Return what standardizes values with this `std`, without scaling up penalties.
+
+    Where the penalties vary far more than the rewards, it grows with their ratio, up to `unit`. Rewards and penalties
+    share one divisor, so their trade-off and the optimal policy stay as they are.
+    """
+    excess = (penalty_std / (MAX_PENALTY_RATIO * task_std)).where(task_std > 0, torch.inf)
+    return std.maximum((std * excess).clamp(max=unit))
 
 
 # Each built-in estimator, and the options of the section `ppo` that it gets as keyword arguments.
@@ -82,12 +99,13 @@ class AdvantageEstimator:
 
     @torch.no_grad()
     def __call__(
-        self, rewards: Tensor, values: Tensor | None, keep_mask: Tensor, groups: Tensor
+        self, rewards: Tensor, task_scores: Tensor, values: Tensor | None, keep_mask: Tensor, groups: Tensor
     ) -> tuple[Tensor, Tensor | None]:
         """Estimate the advantages of an iteration, and whiten them if the options say so.
 
         Args:
             rewards: Per token, (R, T). A response with a NaN is unscored: it gets no advantage, and changes no other.
+            task_scores: Each response's reward before the KL and length penalties, (R,).
             values: The critic's, (R, T); None without a critic.
             keep_mask: True for sampled tokens, (R, T). Other positions are ignored.
             groups: Equal for the responses to one prompt, (R,).
@@ -101,7 +119,7 @@ class AdvantageEstimator:
         is_scored = ~rewards.amax(1).isnan()
         scored_mask = keep_mask & is_scored[:, None]
         rewards[~is_scored] = 0.0
-        rewards = scaled_rewards(rewards, scored_mask, ppo)
+        rewards, penalties = scaled_rewards(rewards, task_scores, scored_mask, groups, ppo)
         returns = None
         if values is not None:
             values = values.where(keep_mask, 0.0)
@@ -109,18 +127,20 @@ class AdvantageEstimator:
         rows = slice(None) if is_scored.all() else is_scored  # a slice copies nothing
         if not self.function.is_builtin:  # it may rely on whole groups, so an unscored response gets its group's mean
             rows = slice(None)
-            totals = _totals(rewards)
-            means = _group_sums(totals, groups)[0] / _group_sums(is_scored.double(), groups)[0]
-            means = means.nan_to_num(float(masked_mean(totals, is_scored)))
+            means = _scored_means(_totals(rewards), is_scored, groups)
+            penalties = penalties.where(is_scored, _scored_means(penalties, is_scored, groups))
             rewards[~is_scored, keep_mask[~is_scored].sum(1) - 1] = means[~is_scored].to(rewards.dtype)
         advantages = torch.zeros_like(rewards)
         if is_scored.any():
             kept = rewards[rows]
             kept_values = None if values is None else values[rows]
-            inputs = AdvantageInputs(_totals(kept), kept, keep_mask[rows], groups[rows], kept_values)
+            inputs = AdvantageInputs(_totals(kept), kept, keep_mask[rows], groups[rows], kept_values, penalties[rows])
             advantages[rows] = self._estimate(inputs)
         advantages[~is_scored] = 0.0
-        return whiten(advantages, scored_mask) if ppo.whitens else advantages, returns
+        if ppo.whitens:
+            divisor = _whitening_divisor(advantages, _totals(rewards), penalties, scored_mask, groups, ppo)
+            advantages = whiten(advantages, scored_mask, divisor)
+        return advantages, returns
 
     def _estimate(self, batch: AdvantageInputs) -> Tensor:
         """Call the function. Returns (R, T), with 0 on padding; raises ObjectiveFailed for an unusable result."""
@@ -142,9 +162,31 @@ class AdvantageEstimator:
         return advantages
 
 
-def scaled_rewards(rewards: Tensor, keep_mask: Tensor, ppo: PpoMethodConfig) -> Tensor:
-    """Apply ppo.whiten_rewards to per-token rewards, (R, T)."""
-    return whiten(rewards, keep_mask, shift_mean=False) if ppo.whiten_rewards else rewards
+def scaled_rewards(
+    rewards: Tensor, task_scores: Tensor, keep_mask: Tensor, groups: Tensor, ppo: PpoMethodConfig
+) -> tuple[Tensor, Tensor]:
+    """Apply ppo.whiten_rewards to per-token rewards, (R, T). Also return each response's penalties on that scale, (R,).
+
+    A response without a task score or without kept tokens has no penalties.
+    """
+    totals = _totals(rewards)
+    penalties = (task_scores.to(rewards.dtype) - totals).nan_to_num(0.0).where(keep_mask.any(1), 0.0)
+    if not ppo.whiten_rewards:
+        return rewards, penalties
+    divisor = _whitening_divisor(rewards, totals, penalties, keep_mask, groups, ppo)
+    return whiten(rewards, keep_mask, divisor, shift_mean=False), penalties / divisor
+
+
+def _whitening_divisor(
+    values: Tensor, totals: Tensor, penalties: Tensor, keep_mask: Tensor, groups: Tensor, ppo: PpoMethodConfig
+) -> float:
+    """Apply `_divisor` to the kept values (R, T) of a whole iteration. `totals` and `penalties` are (R,)."""
+    is_scored = keep_mask.any(1)
+    peers = groups[is_scored] * ppo.compares_groups
+    task_scores = (totals + penalties)[is_scored]
+    task_std, penalty_std = (_deviations(each, peers).norm() for each in (task_scores, penalties[is_scored]))
+    std = totals.new_tensor(masked_variance(values, keep_mask) + VARIANCE_FLOOR).sqrt()
+    return float(_divisor(std, task_std, penalty_std, penalty_unit(task_scores)))
 
 
 def rewards_to_go(rewards: Tensor, keep_mask: Tensor, gamma: float) -> Tensor:
@@ -155,6 +197,23 @@ def rewards_to_go(rewards: Tensor, keep_mask: Tensor, gamma: float) -> Tensor:
 def _totals(rewards: Tensor) -> Tensor:
     """(R, T) -> (R,) sums in fp64, for which torch would first copy all rewards."""
     return torch.from_numpy(rewards.numpy().sum(1, np.float64))
+
+
+def _scored_means(values: Tensor, is_scored: Tensor, groups: Tensor) -> Tensor:
+    """The mean of each response's scored peers, or else of all scored responses; all (R,). Unscored values are 0."""
+    means = _group_sums(values, groups)[0] / _group_sums(is_scored.double(), groups)[0]
+    return means.nan_to_num(float(masked_mean(values, is_scored)))
+
+
+def _deviations(values: Tensor, groups: Tensor) -> Tensor:
+    sums, sizes = _group_sums(values, groups)
+    return values - sums / sizes
+
+
+def _group_std(values: Tensor, groups: Tensor) -> Tensor:
+    """The unbiased standard deviation of each response's group; all (R,)."""
+    squares, sizes = _group_sums(_deviations(values, groups).square(), groups)
+    return (squares / (sizes - 1).clamp(min=1)).sqrt()
 
 
 def _group_sums(values: Tensor, groups: Tensor) -> tuple[Tensor, Tensor]:

@@ -130,8 +130,8 @@ def train_on_rollout(loop: PpoLoop, estimator: AdvantageEstimator, updater: Upda
     )
 
     # Advantages
-    critic_metrics = calibrate_critic(loop.models, batch, rewards, state, ppo, scores.moments.std)
-    batch.advantages, batch.returns = estimator(rewards, batch.values, batch.keep_mask, batch.groups)
+    critic_metrics = calibrate_critic(loop.models, batch, rewards, scores.task_score, state, ppo, scores.moments.std)
+    batch.advantages, batch.returns = estimator(rewards, scores.task_score, batch.values, batch.keep_mask, batch.groups)
 
     # Update
     measure_for_update(loop.passes, batch, updater, state.iteration)

@@ -21,6 +21,7 @@ def calibrate_critic(
     models: Models,
     batch: RolloutBatch,
     rewards: Tensor,
+    task_scores: Tensor,
     state: PpoState,
     ppo: PpoMethodConfig,
     reward_unit: float = 1.0,
@@ -30,12 +31,14 @@ def calibrate_critic(
     In the first iteration, this also rescales the critic to the returns, in `models`, `state` and `batch.values`.
 
     Args:
+        task_scores: Each response's reward before the KL and length penalties, (R,).
         reward_unit: The standard deviation by which the rewards were normalized.
     """
     if batch.values is None or batch.scores.isnan().all():
         return {}
     keep_mask = batch.scored_mask
-    returns = rewards_to_go(scaled_rewards(rewards, keep_mask, ppo), keep_mask, ppo.gamma)
+    rewards, _ = scaled_rewards(rewards, task_scores, keep_mask, batch.groups, ppo)
+    returns = rewards_to_go(rewards, keep_mask, ppo.gamma)
     if state.iteration == 0:
         conversion = state.critic_unit / reward_unit if state.critic_unit else 1.0
         factor, shift = initial_value_scale(conversion * batch.values, returns, keep_mask)

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.kl import proportional_factor
+from rlhf_cli.ops.ranking import group_minimum, penalty_unit
 from rlhf_cli.options.schema import RaftConfig, RewardSourceConfig
 from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward.correct import verdicts_of
@@ -36,6 +37,7 @@ from rlhf_cli.rollout.storage import Row
 from rlhf_cli.training.rl.engine_check import EngineGap
 
 NEGLIGIBLE = 1e-6  # a smaller soft weight is not worth its forward pass
+PENALTY_STEP = 0.1  # of `penalty_unit`; a smaller difference in the penalty does not break a tie
 OWN = "mean_logprob"  # the reward where there is no source
 
 
@@ -84,24 +86,38 @@ def select(
     plan = config.scoring._replace(sources=config.reward.sources or [RewardSourceConfig(type="function", name=OWN)])
     responses = [Response.of(sample) for sample in samples]
     scores = shape(plan, by_source, responses, moments)
+    ranking = scores
     kl_coef = kl_coef_for(scores) if kl_coef_for else settings.kl_coef
     if kl_coef:
         if settings.kl_controller == "proportional":
             kl_coef *= proportional_factor(float(kl.mean()), fmean(response.num_tokens for response in responses))
+        ranking = shape(plan, by_source, responses, moments, costs=_coarse_in_ties(kl_coef * kl, scores))
         scores = shape(plan, by_source, responses, moments, costs=kl_coef * kl)
     is_ranked = (scores.tiers < Tier.DISCARDED) & ~scores.total.isnan()
     is_eligible = is_ranked & ~is_below_minimum(plan, scores, settings.min_reward)
     weights = None
     if settings.soft_temperature is None:
         quota = settings.keep if settings.strategy == "local" else settings.batch_size
-        chosen = (is_eligible & (_ranks(scores, is_eligible) <= quota)).nonzero().squeeze(1)
+        chosen = (is_eligible & (_ranks(ranking, is_eligible) <= quota)).nonzero().squeeze(1)
     else:
         groups = _groups(scores, is_eligible)
         all_weights = torch.cat([(group / settings.soft_temperature).softmax(0) for group in groups])
         chosen = (is_eligible & (all_weights > NEGLIGIBLE)).nonzero().squeeze(1)
         weights = all_weights[chosen]
-    ranks = _ranks(scores, is_ranked)
+    ranks = _ranks(ranking, is_ranked)
     return Selection(samples, scores, kl, ref_logprobs, ranks, is_eligible, chosen, weights, kl_coef)
+
+
+def _coarse_in_ties(costs: Tensor, scores: Scores) -> Tensor:
+    """Round the costs (N,) of peers with equal scores down to whole steps above their lowest.
+
+    A ranking would otherwise turn the smallest difference in KL into a full preference.
+    """
+    keys = torch.stack([scores.groups.double(), scores.score.nan_to_num()], 1)
+    _, ties = keys.unique(dim=0, return_inverse=True)
+    lowest = group_minimum(costs, ties, ~scores.score.isnan())
+    step = PENALTY_STEP * penalty_unit(scores.score)
+    return costs.where(lowest.isinf(), lowest + step * ((costs - lowest) / step).floor())
 
 
 def _groups(scores: Scores, keep_mask: Tensor) -> Sequence[Tensor]:

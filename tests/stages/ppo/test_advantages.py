@@ -48,7 +48,7 @@ def config(advantage: str, **other: object) -> PpoMethodConfig:
 
 
 def compute_advantages(rewards, values, keep_mask, groups, settings):
-    return AdvantageEstimator(settings)(rewards, values, keep_mask, groups)
+    return AdvantageEstimator(settings)(rewards, rewards.where(keep_mask, 0.0).sum(1), values, keep_mask, groups)
 
 
 def assert_rows(found: Tensor, expected: Rows) -> None:
@@ -62,14 +62,12 @@ def test_masked_sums_and_whitening_by_hand() -> None:
     keep = torch.tensor([[True, True, False], [True, False, False]])
     assert masked_sum(values, keep, dim=1).tolist() == [4, 5]
     assert masked_variance(values, keep) == pytest.approx(8 / 3)  # (4 + 0 + 4) / 3
-    step = 2 / (8 / 3) ** 0.5
-    assert whiten(values, keep).tolist() == [pytest.approx([-step, 0, 0]), pytest.approx([step, 0, 0])]
-    shifted = whiten(values, keep, shift_mean=False)
-    assert shifted.tolist() == [pytest.approx([3 - step, 3, 0]), pytest.approx([3 + step, 0, 0])]
+    assert whiten(values, keep, 4.0).tolist() == [[-0.5, 0, 0], [0.5, 0, 0]]
+    assert whiten(values, keep, 4.0, shift_mean=False).tolist() == [[2.5, 3, 0], [3.5, 0, 0]]
     nothing = torch.zeros_like(keep)
     assert (masked_mean(values, nothing).item(), masked_variance(values, nothing)) == (0, 0)
-    assert not whiten(torch.full_like(values, 7.0), keep).any(), "equal values become zero"
-    large = whiten(torch.tensor([10000.0, 10001.0]), torch.tensor([True, True]))
+    assert not whiten(torch.full_like(values, 7.0), keep, 1e-4).any(), "equal values become zero"
+    large = whiten(torch.tensor([10000.0, 10001.0]), torch.tensor([True, True]), 0.5)
     assert large.tolist() == pytest.approx([-1, 1], abs=1e-5), "large means keep their digits"
 
 
@@ -128,9 +126,46 @@ def test_gae_and_whitening_as_the_options_say() -> None:
     compute = lambda **options: compute_advantages(
         rewards, values, keep, torch.arange(3), config("gae", gamma=0.7, lam=0.9, **options)
     )
-    usual, scaled = (compute_gae(r, values, keep, 0.7, 0.9) for r in (rewards, whiten(rewards, keep, shift_mean=False)))
-    assert all(map(torch.equal, compute(), (whiten(usual[0], keep), usual[1]), strict=True))
-    assert all(map(torch.equal, compute(whiten_rewards=True, whiten_advantages="never"), scaled, strict=True))
+    standardized = lambda x: ((x - x[keep].mean()) / x[keep].std(correction=0)).where(keep, 0.0)
+    usual, scaled = (
+        compute_gae(r, values, keep, 0.7, 0.9) for r in (rewards, standardized(rewards) + rewards[keep].mean())
+    )
+    torch.testing.assert_close(compute(), (standardized(usual[0]), usual[1]))
+    torch.testing.assert_close(compute(whiten_rewards=True, whiten_advantages="never"), scaled)
+
+
+def penalized_advantages(settings, task_scores, penalties):
+    """For responses of one token, in groups of four."""
+    task_scores = torch.tensor(task_scores, dtype=torch.float64)
+    rewards = (task_scores - torch.tensor(penalties, dtype=torch.float64))[:, None]
+    values = torch.zeros_like(rewards) if settings.has_critic else None
+    groups = torch.arange(len(rewards)) // 4
+    return AdvantageEstimator(settings)(rewards, task_scores, values, rewards > -math.inf, groups)[0][:, 0].tolist()
+
+
+@pytest.mark.parametrize("options", [{}, {"whiten_advantages": "always"}, {"whiten_rewards": True}], ids=str)
+@pytest.mark.parametrize("advantage", ["gae", "reinforce++", "rloo", "grpo"])
+def test_a_penalty_is_not_scaled_up_where_rewards_are_equal(advantage, options):
+    settings = config(advantage, **options)
+    levels = [0.7, 0.2] if settings.compares_groups else [0.7, 0.7]
+    found = penalized_advantages(settings, [levels[0]] * 4 + [levels[1]] * 4, [0.003, -0.003, 0.0, 0.0] * 2)
+    size = 0.004 if advantage == "rloo" else 0.003
+    assert found == pytest.approx([-size, size, 0, 0] * 2, abs=1e-9)
+
+
+@pytest.mark.parametrize(
+    ("task_scores", "penalties", "divisor"),
+    [
+        ([0, 0, 0, 1], [1, 0.5, 0, 0], (8.75 / 12) ** 0.5 + 1e-4),  # DAPO: the std of the totals −1, −½, 0 and 1
+        ([0, 0, 0, 0.0001], [0.01, 0, 0, 0], (0.0050169 + 1e-4) * 50),  # the stds are 0.00005 and 0.005: a ratio of 100
+        ([0, 0, 0, 0.001], [8, 0, 0, 0], 4.000267),  # a large penalty is still scaled down
+        ([5, 5, 5, 5, 35, 35, 65, 65], [1, 0, 0, 0, 0, 0, 0, 0], (4950 / 7) ** 0.5),  # the std of all rewards
+    ],
+)
+def test_grpo_gives_rewards_and_penalties_one_divisor(task_scores, penalties, divisor):
+    totals = [score - penalty for score, penalty in zip(task_scores[:4], penalties[:4], strict=True)]
+    expected = [(total - sum(totals) / 4) / divisor for total in totals]
+    assert penalized_advantages(config("grpo"), task_scores, penalties)[:4] == pytest.approx(expected, rel=1e-4)
 
 
 def test_choices_of_grpo_by_hand() -> None:

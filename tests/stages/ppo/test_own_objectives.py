@@ -87,7 +87,7 @@ def test_the_manuals_estimator_by_hand(files):
     rewards = torch.tensor([1.0, 2, 4, 9, 5, 5, 5, 0])
     keep_mask = torch.tensor([[True, False]] * 8)
     per_token = torch.stack([rewards, torch.full((8,), torch.nan)], 1)
-    advantages, returns = estimator(per_token, None, keep_mask, torch.arange(8) // 4)
+    advantages, returns = estimator(per_token, rewards, None, keep_mask, torch.arange(8) // 4)
     assert advantages.T.tolist() == [[-2, -1, 1, 6, 0, 0, 0, -5], [0] * 8]  # the medians are 3 and 5
     assert returns is None
 
@@ -164,7 +164,9 @@ def test_an_estimator_may_be_zero_for_most_groups(tmp_path, advantages):
     body = f"rewards = batch.rewards.view(-1, 4); return ({advantages}).double().flatten()"
     estimator = AdvantageEstimator(PpoMethodConfig(advantage=own(tmp_path, body)))
     rewards = torch.tensor([[0.0], [0], [1], [0]])
-    result, _ = estimator(rewards, None, torch.ones(4, 1, dtype=torch.bool), torch.zeros(4, dtype=torch.long))
+    result, _ = estimator(
+        rewards, rewards[:, 0], None, torch.ones(4, 1, dtype=torch.bool), torch.zeros(4, dtype=torch.long)
+    )
     assert torch.equal(result, rewards)
 
 

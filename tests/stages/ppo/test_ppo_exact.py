@@ -92,7 +92,7 @@ def solve(ranks: Ranks, advantage: str, lag: int) -> tuple[float, float, float]:
             batch.lags = torch.full(batch.keep_mask.shape, len(versions) - 1)
         rewards = token_rewards(batch.scores, batch.logprobs, batch.ref_logprobs, batch.keep_mask, BETA)
         estimator = AdvantageEstimator(config.ppo)
-        batch.advantages, batch.returns = estimator(rewards, batch.values, batch.keep_mask, batch.groups)
+        batch.advantages, batch.returns = estimator(rewards, batch.scores, batch.values, batch.keep_mask, batch.groups)
         updater.update(batch, iteration)
     log_policy, log_ref = measure(logprobs_of).double().sum(1), reference.double().sum(1)
     value = lambda log_p: float((log_p.exp() * (scores - BETA * (log_p - log_ref))).sum())

@@ -60,7 +60,7 @@ class Case(NamedTuple):
         rewards = token_rewards(self.scores().score, *[zeros[:, None].double()] * 2, mask, 0.0)
         values = torch.zeros_like(rewards) if self.config.ppo.has_critic else None
         groups = torch.tensor([sample.group for sample in self.samples])
-        return AdvantageEstimator(self.config.ppo)(rewards, values, mask, groups)[0][:, 0]
+        return AdvantageEstimator(self.config.ppo)(rewards, self.scores().task_score, values, mask, groups)[0][:, 0]
 
     def only(self, rows):
         by_source = {name: values[rows] for name, values in self.by_source.items()}
@@ -346,8 +346,26 @@ def test_a_users_estimator_gets_whole_groups_in_which_an_unscored_response_is_th
     (tmp_path / "own.py").write_text("def own(batch):\n    return batch.rewards.roll(1)\n")
     ppo = replace(config_of("grpo", (1.0,), -1.0, "none", False, None).ppo, advantage=f"{tmp_path}/own.py:own")
     rewards = torch.tensor([[1.0], [NAN], [2.0], [6.0]])
-    advantages, _ = AdvantageEstimator(ppo)(rewards, None, torch.ones(4, 1, dtype=torch.bool), torch.zeros(4).long())
+    mask = torch.ones(4, 1, dtype=torch.bool)
+    advantages, _ = AdvantageEstimator(ppo)(rewards, rewards[:, 0], None, mask, torch.zeros(4).long())
     assert advantages[:, 0].tolist() == [6, 0, 3, 2]
+
+
+@pytest.mark.parametrize(
+    ("rewards", "kl", "best"),
+    [
+        ([0.7, 0.7, 0.7, 0.7], [0.02, -0.01, 0.0, -0.03], 0),
+        ([0.2, 0.9, 0.9, NAN], [-0.5, 0.5, 0.0, -9.0], 1),
+        ([0.7, 0.7, 0.7, 0.7], [9.0, 1.5, 1.0, 6.0], 1),  # the penalty of the first is four steps above the lowest
+        ([0.71, 0.70, 0.2, 0.2], [0.4, 0.0, 0.0, 0.0], 1),  # 0.69 against 0.70
+    ],
+)
+def test_a_small_kl_does_not_break_a_tie_in_raft(rewards, kl, best):
+    config = config_of("raft", (1.0,), -1.0, "none", False, None)
+    config = replace(config, raft=replace(config.raft, kl_coef=0.05))
+    samples = [replace(EMPTY, text="a", ending="eos", group=0)] * GROUP
+    rewards, kl = torch.tensor([rewards, kl], dtype=torch.float64)
+    assert select(config, samples, {"s0": rewards}, kl, kl).chosen.tolist() == [best]
 
 
 def test_only_one_module_applies_rules():
