@@ -16,7 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import NamedTuple
 
-EXIT_DONE, EXIT_FAILED, EXIT_BAD_REQUEST = 0, 1, 2
+EXIT_DONE, EXIT_FAILED, EXIT_BAD_REQUEST, EXIT_UNUSABLE = 0, 1, 2, 3
 TRACEBACK_VARIABLE = "RLHF_TRACEBACK"
 LONGEST = 4000  # characters of one message: two screens. Exceptions may quote a whole file.
 
@@ -100,6 +100,12 @@ class RunFailed(RlhfError):
     """A run failed after it had started, as with a dead rank, a full disk or a loss of NaN."""
 
     exit_code = EXIT_FAILED
+
+
+class UnusableResult(RunFailed):
+    """A run has finished and saved its result, but that is unusable. `resume=keep` accepts it."""
+
+    exit_code = EXIT_UNUSABLE
 
 
 class Problem(NamedTuple):

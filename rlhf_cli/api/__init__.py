@@ -14,13 +14,13 @@ from rlhf_cli.api.inputs import with_files
 from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
-from rlhf_cli.errors import ConfigError, Problem, RunFailed
+from rlhf_cli.errors import EXIT_UNUSABLE, ConfigError, Problem, RunFailed, UnusableResult
 from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import call_own_handlers
 from rlhf_cli.node.system import require_linux
 from rlhf_cli.options import schema
 from rlhf_cli.options.schema.options import Unread
-from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.manifest import describe_failure, read_manifest
 
 
 class _Interrupted(RunFailed, KeyboardInterrupt):
@@ -47,7 +47,7 @@ def sft(config: schema.SftConfig) -> Path:
     """Supervised fine-tuning. Returns the run directory.
 
     Like every stage, it starts its own processes. It raises ConfigError for an invalid config, and RunFailed if the run
-    fails.
+    fails. If it has finished with an unusable result, the error is its subclass UnusableResult.
     """
     return _run("sft", config)
 
@@ -148,6 +148,8 @@ def _run(stage: str, config: Any) -> Path:
     if outcome.exit_code == 128 + signal.SIGINT:
         resume = f"call it again with run_dir={outcome.run_dir} to resume"
         raise _Interrupted(f"`rlhf {stage}` was interrupted (exit code {outcome.exit_code}); {resume}")
+    if outcome.exit_code == EXIT_UNUSABLE:
+        raise UnusableResult(describe_failure(outcome.run_dir, read_manifest(outcome.run_dir)))
     if outcome.exit_code:
         raise RunFailed(f"`rlhf {stage}` ended with exit code {outcome.exit_code}; see {outcome.run_dir}/logs")
     return outcome.run_dir

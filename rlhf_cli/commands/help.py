@@ -21,7 +21,7 @@ from rlhf_cli.options.schema.options import describe_type, fixed_choices, item_c
 
 ALL = "all"  # the topic of --help-all
 EXIT_CODES = (
-    "exit codes: 0 success, 1 failed run or internal error, 2 invalid config or input,"
+    "exit codes: 0 success, 1 failed run or internal error, 2 invalid config or input, 3 unusable result,"
     " 129/130/143 interrupted (the run can be resumed)"
 )
 # Commands other than stages, for the overview and for completion.

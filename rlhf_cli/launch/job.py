@@ -24,6 +24,7 @@ from rlhf_cli.distributed.process import launcher_log, rank_log
 from rlhf_cli.errors import (
     EXIT_DONE,
     EXIT_FAILED,
+    EXIT_UNUSABLE,
     ConfigError,
     ModelError,
     Problem,
@@ -339,7 +340,7 @@ def _judge(run_dir: Path, config: Any, follows: bool) -> int:
         return EXIT_DONE
     if config.resume != "keep":
         tell(f"error: {describe_failure(run_dir, manifest)}")
-        return EXIT_FAILED
+        return EXIT_UNUSABLE
     if not follows:
         update_manifest(run_dir, status="complete", failure=None)
         tell(f"{run_dir}: accepted (resume=keep), although {manifest['failure']}")

@@ -21,7 +21,7 @@ def test_a_tokenizer_that_loads_as_another_fails_the_run(command, tmp_path, quic
     adapter.save_pretrained(tmp_path / "adapter")
     shutil.copytree(write_tokenizer(tmp_path / "other"), tmp_path / "adapter", dirs_exist_ok=True)
     words = [*f"{command}{tmp_path}/adapter".split(), f"run_dir={tmp_path}/run"]
-    assert [main(words), main(words)] == [1, 1]
+    assert [main(words), main(words)] == [3, 3]
     assert "resume=keep" in capfd.readouterr().err
     assert (tmp_path / "run/model/model.safetensors").is_file()
     assert [main([*words, "resume=keep"]), main(words)] == [0, 0]

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli import cli
+from rlhf_cli import api, cli
 from rlhf_cli.common.files import read_rows
+from rlhf_cli.errors import UnusableResult
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import Runs
 from tests.support.stage_cases import write_rows
@@ -46,15 +47,18 @@ def test_a_tiny_rl_run_succeeds(seed, inputs, tmp_path):
 
 def test_a_diverged_run_fails_until_it_is_accepted(sft, capsys):
     command = ["sft", *sft, "optim.lr=10", "train.max_steps=4", "run_dir=my run"]
-    assert cli.main(command) == 1
+    assert cli.main(command) == 3
     accepting = capsys.readouterr().err.rpartition("as they are: ")[2].splitlines()[0]
     weights = Path("my run/model/model.safetensors")
     written = weights.stat().st_mtime_ns
     assert read_manifest(Path("my run"))["status"] == "failed"
-    assert [cli.main([*command, f"resume={resume}"]) for resume in ("auto", "redo")] == [1, 1]
+    assert [cli.main([*command, f"resume={resume}"]) for resume in ("auto", "redo")] == [3, 3]
     later = ["generate", "data.path=demos.jsonl", "generation.max_new_tokens=2", "run_dir=later"]
     assert [cli.main([*later, f"model.path={path}"]) for path in ("my run", "my run/model")] == [2, 2]
     assert capsys.readouterr().err.count("optim.lr=") == 4
+    with pytest.raises(UnusableResult, match="resume=keep") as raised:
+        api.sft(api.compose("sft", command[1:]))
+    assert raised.value.exit_code == 3
 
     assert cli.main(shlex.split(accepting)[1:]) == 0
     assert cli.main(command) == 0
@@ -73,14 +77,15 @@ def test_other_stages_fail_only_at_an_excessive_rate(stage, inputs, policy, pair
         words += ["distill.num_iterations=4", "distill.batch_size=8"]
     else:
         words += [f"data.path={pairs}", "generation.num_prompts=0", "train.max_steps=4"]
-    assert [cli.main([*words, f"optim.lr={lr}", f"run_dir={tmp_path}/{lr}"]) for lr in (0.003, 10)] == [0, 1]
+    assert [cli.main([*words, f"optim.lr={lr}", f"run_dir={tmp_path}/{lr}"]) for lr in (0.003, 10)] == [0, 3]
     assert "diverged" in read_manifest(tmp_path / "10")["failure"]
 
 
 def test_a_sweep_records_a_failed_result_and_continues(sft):
     for _ in range(2):
-        assert cli.main(["sft", "-m", *sft, "optim.lr=10,1e-3", "train.max_steps=4", "run_dir=sweep"]) == 1
-        assert [row["exit_code"] for row in read_rows(Path("sweep/sweep.jsonl"), bool)[0]] == [1, 0]
+        assert cli.main(["sft", "-m", *sft, "optim.lr=10,1e-3", "train.max_steps=4", "run_dir=sweep"]) == 3
+        assert [row["exit_code"] for row in read_rows(Path("sweep/sweep.jsonl"), bool)[0]] == [3, 0]
+    assert cli.main(["sft", "-m", *sft, "optim.lr=10,1e30", "train.max_steps=4", "run_dir=sweep"]) == 1, "a loss of NaN"
 
 
 def test_a_chain_stops_at_a_failed_result_until_it_is_accepted(sft):
@@ -91,7 +96,7 @@ def test_a_chain_stops_at_a_failed_result_until_it_is_accepted(sft):
     )
     command = ["chain", "sft", "generate", "conf=chain.yaml", "data.path=demos.jsonl"]
     command += [f"stages.sft.{word}" for word in sft]
-    assert [cli.main(command), cli.main(command)] == [1, 1]
+    assert [cli.main(command), cli.main(command)] == [3, 3]
     assert not Path("runs/generate").exists()
     assert cli.main([*command, "stages.sft.resume=keep"]) == 0
 
@@ -100,7 +105,7 @@ def test_a_run_without_a_gradient_fails_and_continues_to_a_late_success(inputs, 
     late = "[float(trainer_state.global_step >= 8 and i % 2) for i in range(len(completions))]"
     (tmp_path / "late.py").write_text(f"def score(completions, trainer_state, **_):\n    return {late}\n")
     source = f"{{type: function, path: {tmp_path}/late.py, function: score}}"
-    assert cli.main(rl_command(inputs, "grpo", source, 8, tmp_path / "run")) == 1
+    assert cli.main(rl_command(inputs, "grpo", source, 8, tmp_path / "run")) == 3
     assert "ppo.num_iterations=" in read_manifest(tmp_path / "run")["failure"]
     copy = shutil.copytree(tmp_path / "run", tmp_path / "copy")
     assert cli.main(["ppo", f"run_dir={copy}", "resume=keep"]) == 0

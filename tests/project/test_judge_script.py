@@ -69,9 +69,9 @@ def test_its_command_resumes_on_another_port_and_a_finished_run_starts_no_server
     second = Server()
     second.answers = [completion("A")]
     _, (call,) = script(JUDGE_URL=first.url, NUM_PAIRS="2")
-    for server in (first, second):  # the second always answers A, which gives no comparison
+    for server, code in ((first, 1), (second, 3)):  # the second always answers A, which gives no comparison
         monkeypatch.setenv("JUDGE_URL", server.url)
-        assert main(call) == 1
+        assert main(call) == code
     assert main([*call, "resume=keep"]) == 0
     assert len(second.asked) == 4 - 1
     assert any(

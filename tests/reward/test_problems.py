@@ -44,5 +44,5 @@ def test_requested_comparisons_that_do_not_exist_fail_the_run_and_keep_its_score
     data = [{"prompt": "Guess.", "secret": 3, "response": guess} for guess in ("4", "5")]
     options = [f"data.path={write_rows(tmp_path / 'rows.jsonl', data)}", f"run_dir={tmp_path / 'run'}"]
     options += ["reward.sources=[{type: math, reference: secret}]", "score.comparisons=true"]
-    assert [cli.main(["score", *options, f"resume={resume}"]) for resume in ("auto", "auto", "keep")] == [1, 1, 0]
+    assert [cli.main(["score", *options, f"resume={resume}"]) for resume in ("auto", "auto", "keep")] == [3, 3, 0]
     assert len(rows(tmp_path / "run/scores.jsonl")) == 2

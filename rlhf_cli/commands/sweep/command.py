@@ -21,6 +21,7 @@ from rlhf_cli.distributed.process import requested_stop
 from rlhf_cli.errors import (
     EXIT_DONE,
     EXIT_FAILED,
+    EXIT_UNUSABLE,
     ConfigError,
     Problem,
     RlhfError,
@@ -79,7 +80,10 @@ def _summarize(plan: Plan, rows: list[Row], others: list[Row]) -> int:
     width = terminal_width(sys.stderr)
     for line in summary(rows, plan.table.parent, width, earlier):  # each a message, whose length has a limit
         tell(line)
-    return EXIT_FAILED if any(row["exit_code"] for row in rows) else EXIT_DONE
+    codes = {row["exit_code"] for row in rows}
+    if codes - {EXIT_DONE, EXIT_UNUSABLE}:
+        return EXIT_FAILED
+    return EXIT_UNUSABLE if EXIT_UNUSABLE in codes else EXIT_DONE
 
 
 def preview_sweep(stage: str, words: list[str], preview: Callable[[str, list[str]], int]) -> int:
