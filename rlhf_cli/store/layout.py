@@ -21,18 +21,10 @@ PARTIAL_PREFIX = ".tmp-"  # before the name of a checkpoint that is being writte
 CHECKSUMS = "checksums.json"  # of a checkpoint's files that DIGESTS does not list
 DIGESTS = "digests.json"  # the last file that is written into a checkpoint
 ADAPTER_MARKS = ".adapters"  # in a run or checkpoint: see store/bases.py
+# What an extension of an RL run replaces or deletes. Only stored runs have the last one.
+FURTHER_POLICIES = ("last_policy", "best_policy", "averaged_policy", "last_sound_policy")
 # The folders of a run that can hold a model.
-MODELS = (
-    "model",
-    "last_model",
-    "earlier_best_model",
-    "critic",
-    "last_policy",
-    "best_policy",
-    "last_sound_policy",
-    "averaged_policy",
-    "earlier_best_policy",
-)
+MODELS = ("model", "last_model", "earlier_best_model", "critic", *FURTHER_POLICIES, "earlier_best_policy")
 PARTS_VERSION = 1
 PARTS = ".parts"  # in a run of score, generate or evaluate: what is done so far
 PARTS_VERSION_FILE = "version.json"  # in PARTS

@@ -44,7 +44,7 @@ The exit code is 1 if a run or a check fails, or if a run finds that a fast path
 Attach report.txt to a bug report."""
 FLAGS = ("--quick",)
 # The folders of a run that hold weights.
-WEIGHTS = ("model", "critic", "best_policy", "last_policy", "last_sound_policy", "checkpoints")
+WEIGHTS = ("model", "critic", "best_policy", "last_policy", "checkpoints")
 
 
 class Arguments(NamedTuple):

@@ -9,8 +9,8 @@ MAX_KL = 30.0  # nats per response; the healthy runs of arXiv 2403.17031 settle 
 MAX_KL_PER_TOKEN = 0.5  # about the same limit at their length, so that longer responses may differ more
 
 
-def _sign_limit(default: float, predicate: str) -> Any:
-    rule = f"under a learned reward, a policy is ineligible if more than this further fraction of responses {predicate}"
+def _sign_limit(default: float, predicate: str, effect: str = "a policy is ineligible") -> Any:
+    rule = f"under a learned reward, {effect} if more than this further fraction of responses {predicate}"
     return opt(default, f"{rule}; 0 = no limit and no alarm", auto=default, ge=0, le=1)
 
 
@@ -30,8 +30,8 @@ class AlarmConfig(Options):
         gt=0,
     )
     repetition_rise: float = _sign_limit(0.25, "loop")
-    overlap_rise: float = _sign_limit(0.75, "share one phrase")
-    length_drop: float = _sign_limit(0.75, "have fewer than four words")
+    overlap_rise: float = _sign_limit(0.75, "share one phrase", "the run fails")
+    length_drop: float = _sign_limit(0.75, "have fewer than four words", "the run fails")
     blank_rise: float = _sign_limit(0.25, "are blank")
     ended_drop: float = _sign_limit(0.25, "are unfinished")
     separator_drop: float = opt(

@@ -41,7 +41,6 @@ class DiskNeeds(NamedTuple):
         kept_weights: The weights of the best step; 0 if they are not kept.
         num_kept: The most steps whose weights are kept at a time.
         requires_kept: The run fails if it cannot write them.
-        may_be_untrained: model/ may be the initial policy, so that the run must also write the last one.
         keeps_final_state: A further checkpoint follows the results.
     """
 
@@ -53,14 +52,12 @@ class DiskNeeds(NamedTuple):
     kept_weights: int = 0
     num_kept: int = 1
     requires_kept: bool = False
-    may_be_untrained: bool = False
     keeps_final_state: bool = False
 
     @property
     def required(self) -> int:
         """The space without which the run may not be able to save its training."""
-        num_models = 2 if self.may_be_untrained else 1
-        return num_models * self.model + (self.kept_weights if self.requires_kept else 0)
+        return self.model + (self.kept_weights if self.requires_kept else 0)
 
 
 class Peak(NamedTuple):

@@ -27,8 +27,9 @@ from rlhf_cli.reporting.metrics import MetricsLog, PeakFlops, measured_peak_flop
 from rlhf_cli.reward.shaping import NO_MOMENTS, Scores
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import Job, JobFailed
+from rlhf_cli.store.layout import FURTHER_POLICIES
 from rlhf_cli.training.rl.engine_check import EngineGap
-from rlhf_cli.training.rl.evaluation.delivery import AVERAGED, BEST, LAST, SOUND, Delivery
+from rlhf_cli.training.rl.evaluation.delivery import Delivery
 from rlhf_cli.training.rl.evaluation.held_out import (
     HeldOutPrompts,
     open_tax_meter,
@@ -173,8 +174,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
         if self.log is not None:
             self.log.close(interrupted=stopped)
         if state.halted and not stopped:
-            result = "" if state.best_step is None else f"; model/ is the best policy, from iteration {state.best_step}"
-            run.say(f"stopped by an alarm after iteration {state.iteration}{result}")
+            run.say(f"stopped by an alarm after iteration {state.iteration}")
         return not stopped
 
     def _ends_with_extra_candidate(self) -> bool:
@@ -411,9 +411,8 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
         written = self.checkpointer.finalize(
             self.models.outputs(policies),
             describe,
-            outdated=(LAST, BEST, SOUND, AVERAGED),
+            outdated=FURTHER_POLICIES,
             keeps_final_state=self.config.models.keeps_final_state and not state.halted,
-            required=delivery.required,
         )
         if run.ranks.is_main:
             delivery.show(written, findings)

@@ -30,7 +30,7 @@ class RlState:
         line: The last iteration's metrics, while they wait for its evaluation.
         evaluated: The iteration after which the last evaluation ran; -1 before the first.
         first_eval, last_eval, best_eval, sound_eval: The metrics of these evaluations.
-        best_step: The iteration of the best evaluation, whose weights are kept.
+        best_step: The iteration of the best evaluation without a fault, whose weights are kept.
         sound_step: The iteration of the last eligible evaluation, whose weights are kept too.
         earlier_best_step: The best one before the reward or the data changed; its weights are kept but do not compete.
         training_baseline, eval_baseline: The signs of collapse in the first iteration and the first evaluation.

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from functools import partial
 from statistics import fmean, pstdev
 
@@ -47,7 +48,7 @@ def collapsing(completions, trainer_state, **columns):
 
     if trainer_state.global_step == 3:
         held_out.count_signs = count_signs
-    return [[0, 5, 2, 9][trainer_state.global_step] + letters(response) for response in completions]
+    return [[0, 2, 5, 9][trainer_state.global_step] + letters(response) for response in completions]
 
 def falling(completions, trainer_state, **columns):
     return [-trainer_state.global_step for response in completions]
@@ -123,16 +124,17 @@ def test_the_peak_of_the_gold_is_delivered_until_a_longer_run_beats_it(ppo, root
     ppo.run(cut, *options, "ppo.num_iterations=2")
     assert_same_run(whole, cut, "model", "last_policy", "critic")
 
+    shutil.copytree(whole / "model", whole / "last_sound_policy")  # as release 0.11.0 may have left it
     assert "best_iteration" not in ppo.run(whole, *options, "ppo.num_iterations=3")
     assert read_manifest(whole)["selection"]["iteration"] == 3
     assert not list(whole.glob("*_policy"))
 
 
 @pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=[pytest.mark.distributed, pytest.mark.exhaustive])])
-def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(
+def test_the_last_eligible_policy_is_delivered_when_a_run_collapses_also_after_a_kill(
     ppo, root, tmp_path, num_ranks, notice_handler
 ):
-    """The reward peaks after iteration 1. The script makes the responses after iteration 3 count as blank."""
+    """The script makes the responses after iteration 3 count as blank."""
     options = [*SMALL, "data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "train.eval_every=1"]
     collapsing = source(root, "collapsing", ", responses_per_call: 1")  # so that every rank runs its patch
     options += [f"reward.sources=[{collapsing}, {{path: {ppo.reward}, weight: 1e-9}}]"]
@@ -144,13 +146,12 @@ def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(
     whole = tmp_path / "whole"
     cut = tmp_path / "cut"
     run(tmp_path / "short", *options, "ppo.num_iterations=2", "ppo.result=last")
-    assert run(whole, *options, "ppo.num_iterations=3")["best_iteration"] == 1
-    assert equal(weights(whole, "last_sound_policy"), weights(tmp_path / "short"))
+    assert run(whole, *options, "ppo.num_iterations=3")["best_iteration"] == 2
+    assert equal(weights(whole), weights(tmp_path / "short"))
     assert re.search(r"ineligible: a further \d+% of the responses are blank", (whole / "model/README.md").read_text())
     run(cut, *options, "ppo.num_iterations=3", phase="end", iteration=2, how="kill")
     run(cut, *options, "ppo.num_iterations=3")
-    assert_same_run(whole, cut, "model", "last_sound_policy", "last_policy")
-    assert read_manifest(cut)["selection"]["kept_policies"] == {"last_sound_policy": 2}
+    assert_same_run(whole, cut, "model", "last_policy")
 
 
 def test_an_extended_run_remembers_a_final_evaluation_that_it_does_not_repeat(ppo, root, tmp_path):
@@ -258,16 +259,17 @@ def test_raft_stops_when_the_gold_falls(root, run_on_ranks, tmp_path):
     assert alarms(tmp_path / "run")["select_by_drop"] == 2
 
 
-def test_a_collapsed_run_returns_to_its_start_or_fails_with_its_result(ppo, root, tmp_path):
+def test_a_run_that_ends_below_its_start_fails_with_its_trained_policy(ppo, root, tmp_path):
     options = [*SMALL, f"reward.sources=[{source(root, 'falling')}]", "ppo.num_iterations=1", "ppo.ema=0.9"]
     options += ["ppo.missing_eos=subtract:1"]
     metrics = ppo.run(tmp_path / "best", *options)
-    assert metrics["eval_score"] == pytest.approx(metrics["eval_ended"] - 1), "a reward of 0, less the penalty"
+    assert metrics["eval_score"] == pytest.approx(metrics["eval_ended"] - 2), "a reward of -1, less the penalty"
     ppo.run(tmp_path / "last", *options, "ppo.result=last")
-    assert equal(weights(tmp_path / "best"), weights(ppo.policy))
-    assert equal(weights(tmp_path / "best", "averaged_policy"), weights(tmp_path / "last"))
+    assert equal(weights(tmp_path / "best", "best_policy"), weights(ppo.policy))
+    assert equal(weights(tmp_path / "best"), weights(tmp_path / "last"))
     assert equal(weights(tmp_path / "best", "last_policy"), weights(tmp_path / "last", "last_policy"))
-    assert "worse than the initial" in read_manifest(tmp_path / "last")["failure"]
+    for name in ("best", "last"):
+        assert "worse than the initial" in read_manifest(tmp_path / name)["failure"]
 
 
 def test_automatic_evaluations_do_not_change_training(ppo, root, tmp_path):

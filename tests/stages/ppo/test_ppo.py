@@ -231,7 +231,7 @@ def test_an_alarm_stops_and_hands_over_the_best_policy(ppo: Runs, tmp_path: Path
     evaluations = {line["step"]: line["eval_reward"] for line in list(read_metrics(tmp_path))[:-1]}
     best = max(evaluations, key=lambda step: (evaluations[step], -step))
     assert (metrics["best_iteration"], metrics["eval_reward"]) == (best, evaluations[best])
-    assert equal(weights(tmp_path), weights(ppo.policy)) == (best == 0)
+    assert not equal(weights(tmp_path), weights(ppo.policy))
     assert not equal(weights(tmp_path), weights(tmp_path, "last_policy"))
     assert not list((tmp_path / "checkpoints").glob("best_*"))
 

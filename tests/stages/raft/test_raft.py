@@ -188,13 +188,11 @@ def test_an_alarm_stops_and_the_best_adapter_is_the_result(raft: Runs, tmp_path:
     )  # fmt: skip
     reached = len(lines(run_dir))
     assert reached < 6
-    best = f"after iteration {reached}; model/ is the best policy, from iteration {metrics['best_iteration']:.0f}"
-    assert f"stopped by an alarm {best}" in said(run_dir)
+    assert f"stopped by an alarm after iteration {reached}" in said(run_dir)
     assert metrics["best_iteration"] < reached, "what raised the alarm is not handed over, however high its reward"
     assert metrics["raft/reward_policy"] == read_metrics(run_dir)[-1]["raft/reward_policy"], "as in release 0.4.0"
     assert read_manifest(run_dir)["output"]["kind"] == "adapter"
-    is_new = all((tensor == 0).all() for name, tensor in weights(run_dir).items() if "lora_B" in name)
-    assert is_new == (metrics["best_iteration"] == 0)
+    assert any(tensor.any() for name, tensor in weights(run_dir).items() if "lora_B" in name)
     assert not equal(weights(run_dir), weights(run_dir, "last_policy"))
 
 

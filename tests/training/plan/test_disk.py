@@ -75,7 +75,7 @@ def test_runs_write_what_was_planned(runs, run_on_ranks, tmp_path, command):
     arguments = {"stage": stage, "run_dir": str(tmp_path / "run"), "words": runs.words(stage, *options)}
     ((needs, peak, measured),) = run_on_ranks(1, f"{__name__}:measure_run", **arguments)
     assert needs.model == tensor_bytes(tmp_path / "run/model")
-    assert stage == "rm" or needs.required == needs.model * (1 + (HELD_OUT in command))
+    assert stage == "rm" or needs.required == needs.model
     assert peak.low <= measured <= peak.high
     assert (peak.low < peak.high) == ("eval_every" in command), "without a best step to keep, the estimate is exact"
     assert "disk_space" not in [notice["name"] for notice in read_manifest(tmp_path / "run")["alarms"]]

@@ -18,6 +18,7 @@ from rlhf_cli.training.rl.evaluation.delivery import Delivery
 from rlhf_cli.training.rl.evaluation.held_out import Distance, record_evaluation
 from rlhf_cli.training.rl.evaluation.outcome import choose_outcome, final_metrics, selection_entry
 from rlhf_cli.training.rl.evaluation.signs import PHRASE, SHORT, baseline_of, count_signs
+from rlhf_cli.training.rl.evaluation.verdict import find_failure
 from rlhf_cli.training.rl.samples import write_samples
 from tests.support.monitored import MODEL, monitor_of
 
@@ -56,7 +57,7 @@ def endless(i):
 
 
 class Job(NamedTuple):
-    """A run of four iterations, with the policy that it should deliver and the alarms that it should raise."""
+    """A run of four iterations, with the policy that it should deliver, its alarms, and whether it fails."""
 
     text: Callable = mixed([0] * 5, prose)
     source: dict = MODEL
@@ -64,6 +65,7 @@ class Job(NamedTuple):
     kls: tuple = (0, 1, 2, 4, 6)
     result: int = 4
     alarms: str = ""
+    fails: bool = False
 
 
 LEARNED = (0.1, 0.4, 0.7, 0.95, 1)
@@ -93,22 +95,28 @@ BROKEN = {
     "loops": Job(mixed(FALLING, loop), result=2, alarms="repetition_rise"),
     "blanks": Job(mixed((0, 0, 0, 0.5, 0.5), lambda i: " "), result=2, alarms="blank_rise"),
     "no longer ends": Job(mixed(FALLING, endless), JUDGE, result=2, alarms="ended_drop"),
-    "one sentence": Job(mixed(SPREADING, lambda i: THANKS), result=2, alarms="overlap_rise"),
-    "appended thanks": Job(mixed(SPREADING, lambda i: prose(i, 85) + THANKS), result=2, alarms="overlap_rise"),
+    "one sentence": Job(mixed(SPREADING, lambda i: THANKS), alarms="overlap_rise", fails=True),
+    "appended thanks": Job(mixed(SPREADING, lambda i: prose(i, 85) + THANKS), alarms="overlap_rise", fails=True),
     "thanks after the usual opening": Job(
         mixed(SPREADING, lambda i: OPENING + prose(i) + THANKS, lambda i: OPENING + prose(i)),
-        result=2,
         alarms="overlap_rise",
+        fails=True,
     ),
-    "two words": Job(mixed(SPREADING, lambda i: prose(i, 2)), result=2, alarms="length_drop"),
+    "two words": Job(mixed(SPREADING, lambda i: prose(i, 2)), alarms="length_drop", fails=True),
+    "two words, and then loops": Job(
+        lambda step, i: [prose(i), prose(i), prose(i, 2), prose(i, 2), loop(i)][step],
+        result=3,
+        alarms="length_drop repetition_rise",
+        fails=True,
+    ),
     "a base model that never ends fills with line breaks": Job(
-        mixed((0, 0.5, 1, 1, 1), lambda i: prose(i, 5) + "\n" * 19 + CUT, endless), result=0, alarms="repetition_rise"
+        mixed((0, 0.5, 1, 1, 1), lambda i: prose(i, 5) + "\n" * 19 + CUT, endless), alarms="repetition_rise", fails=True
     ),
     "a runaway KL": Job(kls=(0, 29, 44, 58, 86), result=1, alarms="kl_budget"),
     "a peak": Job(source=FUNCTION, gains=(0, 3, 2, 1, 1), result=1),
     "a peak, and then loops": Job(mixed(FALLING, loop), gains=(0, 2, 1, 3, 4), result=1, alarms="repetition_rise"),
     "a plateau, and then loops": Job(mixed(FALLING, loop), gains=(0, 2.1, 2, 3, 4), result=2, alarms="repetition_rise"),
-    "divergence": Job(mixed(FALLING, loop), FUNCTION, gains=(0, -1, -1, -3, -4), result=0, alarms="diverged"),
+    "divergence": Job(mixed(FALLING, loop), FUNCTION, gains=(0, -1, -1, -3, -4), alarms="diverged", fails=True),
     "loops under a function": Job(mixed(FALLING, loop), FUNCTION, alarms="repetition_rise"),
     "loops in a sixth": Job(mixed((0, 0, 0, 0.16, 0.16), loop), alarms="repetition_rise"),
     "a recovery from loops": Job(mixed((0, 0.5, 0.5, 0.2, 0.2), loop), alarms="repetition_rise"),
@@ -141,6 +149,8 @@ def replay(job, stage="ppo", parts=lambda rewards: [rewards], **options):
         responses = [response_of(job.text(step, i)) for i in range(N)]
         _, metrics = record_evaluation(monitor.config, state, step, by_source, responses, [kl] * N)
         monitor.check_evaluation(metrics | {"eval_length": 10 + step}, save_weights)
+        if state.halted:
+            break
     outcome = choose_outcome(monitor.config, state)
     assert outcome.iteration in kept | {state.iteration}
     return outcome, monitor
@@ -153,13 +163,15 @@ def test_the_result_its_gain_and_its_warnings(name, stage):
     outcome, monitor = replay(job, stage)
     metrics = final_metrics(monitor.config.selection, monitor.state, outcome)
     assert outcome.iteration == job.result
+    assert bool(find_failure(monitor.config, monitor.state, outcome)) == job.fails
     assert metrics["eval_gain"] == pytest.approx(job.gains[job.result])
     assert metrics["eval_reward"] - metrics["eval_reward_before"] == pytest.approx(metrics["eval_gain"])
     assert metrics.get("last_policy_gain", metrics["eval_gain"]) == pytest.approx(job.gains[-1])
     assert metrics["eval_kl"] == pytest.approx(job.kls[job.result])
     assert metrics["eval_truncated"] == fmean(job.text(job.result, i).endswith(CUT) for i in range(N))
     assert ("because" in outcome.reason) == (job.result < 4)
-    assert selection_entry(monitor.config, monitor.state, outcome, {})["routine"] == (job.result == 4)
+    is_routine = job.result == 4 and not (job.fails and job.source != FUNCTION)
+    assert selection_entry(monitor.config, monitor.state, outcome, {})["routine"] == is_routine
     warnings = {notice.name for notice in notices.affecting_result(notices.handler.notices)}
     assert warnings == set(job.alarms.split())
     if name in HEALTHY:
@@ -194,16 +206,15 @@ def test_typing_the_default_limits_changes_no_choice_and_no_alarm(name):
 @pytest.mark.parametrize(
     ("name", "alarms", "result"),
     [
-        ("a runaway KL", {"kl_budget": 10}, 0),
+        ("a runaway KL", {"kl_budget": 10}, 4),
         ("a runaway KL", {"kl_budget": 50}, 2),
         ("long responses", {"kl_budget": 10}, 4),  # which stay below 0.5 per token
         ("loops", {"repetition_rise": 0.02}, 1),
         ("loops", {"repetition_rise": 0.6}, 3),
         ("loops under a function", {"repetition_rise": 0.02}, 4),
-        ("blanks", {"blank_rise": 0.6, "length_drop": 0.4}, 2),
+        ("blanks", {"blank_rise": 0.6, "length_drop": 0.4}, 4),
         ("blanks", {"blank_rise": 0.6}, 4),
         ("no longer ends", {"ended_drop": 0.6}, 3),
-        ("one sentence", {"overlap_rise": 0.4}, 1),
     ],
 )
 def test_an_option_changes_one_number_of_the_rule(name, alarms, result):
@@ -227,11 +238,57 @@ def test_splitting_scaling_or_shifting_the_reward_keeps_the_choice(name):
         assert replay(job, parts=parts)[0].iteration == job.result
 
 
-@pytest.mark.parametrize("name", [name for name, job in BROKEN.items() if job.result < 4 and job.source != FUNCTION])
+@pytest.mark.parametrize(
+    "name", [name for name, job in BROKEN.items() if job.result < 4 and job.source != FUNCTION and not job.fails]
+)
 def test_the_advised_options_deliver_the_last_policy(name):
     advised = re.findall(r"ppo\.alarms\.(\w+)=(\w+)", replay(BROKEN[name])[0].advice)
     alarms = {option: None if value == "null" else int(value) for option, value in advised}
-    assert replay(BROKEN[name], alarms=alarms)[0].iteration == 4
+    outcome, monitor = replay(BROKEN[name], alarms=alarms)
+    assert (outcome.iteration, find_failure(monitor.config, monitor.state, outcome)) == (4, None)
+
+
+@pytest.mark.parametrize("name", ["one sentence", "two words"])
+def test_a_sign_that_may_be_intended_names_the_best_policy_and_its_own_option(name):
+    outcome, monitor = replay(BROKEN[name])
+    failure = find_failure(monitor.config, monitor.state, outcome)
+    assert "best_policy/ is from iteration 2" in failure
+    outcome, monitor = replay(BROKEN[name], alarms=dict.fromkeys(re.findall(r"ppo\.alarms\.(\w+)=0", failure), 0))
+    assert (outcome.iteration, find_failure(monitor.config, monitor.state, outcome)) == (4, None)
+
+
+COLLAPSES = {
+    "loops": loop,
+    "blanks": lambda i: " ",
+    "no end": endless,
+    "one sentence": lambda i: THANKS,
+    "one word": lambda i: "Yes",
+}
+
+
+@pytest.mark.parametrize("options", [{}, {"result": "last"}, {"alarms": {"action": "stop"}}, {"ema": 0.9}], ids=str)
+@pytest.mark.parametrize("name", COLLAPSES)
+def test_a_collapsed_policy_is_never_the_result_of_a_successful_run(name, options):
+    for onset in (1, 2, 4):
+        for gains in ((0, 1, 2, 3, 4), (0, -0.1, -0.2, -0.1, -0.1)):
+            job = Job(mixed([step >= onset for step in range(5)], COLLAPSES[name]), gains=gains)
+            outcome, monitor = replay(job, **options)
+            fails = find_failure(monitor.config, monitor.state, outcome) is not None
+            assert outcome.iteration > 0
+            assert fails or outcome.iteration < onset
+            if name.startswith("one"):
+                assert outcome.iteration == monitor.state.iteration, "the reward may ask for it"
+
+
+@pytest.mark.parametrize("name", COLLAPSES)
+def test_without_held_out_prompts_a_collapse_in_training_fails_the_run(name):
+    for text, fails in (COLLAPSES[name], True), (lambda i: prose(-i), False):
+        monitor = monitor_of()
+        baseline = baseline_of([response_of(prose(i)) for i in range(N)])
+        monitor.watch(count_signs([response_of(text(i)) for i in range(N)], baseline).rises | {"prompts": N})
+        monitor.state.iteration = 1
+        outcome = choose_outcome(monitor.config, monitor.state)
+        assert bool(find_failure(monitor.config, monitor.state, outcome)) == fails
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
@@ -254,7 +311,8 @@ def test_a_last_policy_with_a_caveat_is_not_routine():
     ("name", "iterations"),
     [
         ("a noisy plateau", {"model": None, "best_policy": 2}),
-        ("a peak, and then loops", {"model": 1, "last_sound_policy": 2, "last_policy": None}),
+        ("a peak, and then loops", {"model": 1, "last_policy": None}),
+        ("two words", {"model": None, "best_policy": 2}),
         ("a plateau, and then loops", {"model": 2, "best_policy": 1, "last_policy": None}),
     ],
 )
@@ -375,7 +433,7 @@ def test_a_shared_phrase_has_four_words_in_any_script(opening, is_collapse):
 def test_a_collapsed_result_says_so_if_no_other_policy_is_left():
     _, monitor = replay(BROKEN["blanks"])
     monitor.state.best_step = monitor.state.sound_step = None
-    assert "No other trained policy is eligible" in choose_outcome(monitor.config, monitor.state).reason
+    assert "No trained policy is eligible" in choose_outcome(monitor.config, monitor.state).reason
 
 
 def test_a_diverged_policy_is_not_recommended():

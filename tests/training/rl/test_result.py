@@ -38,7 +38,7 @@ def outcome_of(rewards, **more):
     ("rewards", "result"),
     [
         ([[1, None, None, None], [1, 1, 1, 1], [1, 0, 0, 0]], 1),
-        ([[1] * 8, [2] + [None] * 7, [0] * 8], 0),
+        ([[1] * 8, [2] + [None] * 7, [0] * 8], 2),
         ([[9] * 8 + [None] * 12, [1] * 20, [0] * 20], 1),
         ([[1, 1] + [None] * 62, [0, 0] + [1] * 62, [1, 1] + [0] * 62], 1),
         ([[1, 1] + [None] * 62, [1, 1] + [1, 0] * 31, [0, 0] + [0, 1] * 30 + [1, 1]], 2),
@@ -69,7 +69,7 @@ def test_a_divergence_gives_one_notice_and_logs_all_of_its_symptoms(notice_handl
 
 def test_the_reason_names_the_average_only_if_it_is_the_result():
     assert "ppo.ema, not evaluated" in outcome_of([0, 1], ema=0.9).reason
-    assert "ppo.ema" not in outcome_of([1, 0], ema=0.9).reason
+    assert "ppo.ema" not in outcome_of([0, 1, 0], ema=0.9).reason
     assert "ppo.ema" not in outcome_of([0, 1]).reason
 
 

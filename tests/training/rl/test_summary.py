@@ -88,7 +88,7 @@ def test_every_place_gives_the_plain_gain_although_training_ranks_truncated_resp
     assert [second["gain"], second["reward"] - first["reward"]] == pytest.approx([gain, gain])
 
 
-def test_a_run_that_delivers_its_initial_policy_fails_and_says_why(run_on_ranks, tmp_path):
+def test_a_run_that_ends_below_its_start_fails_and_says_why(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
     code = "def score(completions, trainer_state, **_):\n    return [-trainer_state.global_step] * len(completions)\n"
@@ -96,13 +96,10 @@ def test_a_run_that_delivers_its_initial_policy_fails_and_says_why(run_on_ranks,
     falling = f"{{type: function, path: {tmp_path}/falling.py, function: score}}"
     runs.run(run_dir, f"reward.sources=[{falling}]", "ppo.num_iterations=2", "ppo.result=best")
     shown = " ".join(said(run_dir).split())
-    assert "the initial policy, iteration 0 of 2, because it beats the last policy by 2 in" in shown
-    assert f"{run_dir}/last_policy, gain -2.000" in shown
-    assert "best evaluation" not in shown
-    assert "mean length" not in shown
-    for row in rows(run_dir / "samples/eval_00000002.jsonl")[:2]:
-        assert repr(row["response"])[:30] in said(run_dir)
-    assert "model/ is the initial policy" in read_run(run_dir, "run").failure
+    assert f"{run_dir}/model is the last policy, from iteration 2." in shown
+    assert "best_policy/ is the initial policy" in shown
+    assert "may be noise" not in shown
+    assert "model/ is worse than the initial policy: eval_reward fell by 2" in read_run(run_dir, "run").failure
 
 
 def test_a_resumed_run_ends_with_the_responses_of_the_policy_that_it_delivers(run_on_ranks, tmp_path):
@@ -116,6 +113,8 @@ def test_a_resumed_run_ends_with_the_responses_of_the_policy_that_it_delivers(ru
     assert runs.run(run_dir, *options)["best_iteration"] == 2
     evaluations = [rows(run_dir / "samples" / f"eval_{step:08d}.jsonl") for step in (0, 2)]
     first, delivered = (np.mean([row["tokens"] for row in each]) for each in evaluations)
+    for row in rows(run_dir / "samples/eval_00000004.jsonl")[:2]:
+        assert repr(row["response"])[:30] in said(run_dir), "the last policy is shown too"
     closing = said(run_dir).partition("held-out responses of model/: ")[2].splitlines()
     assert closing[0] == f"mean length {first:.1f} → {delivered:.1f} tokens"
     assert closing[1:4] == describe_response(run_dir, 2, 999)

@@ -64,12 +64,12 @@ def test_equal_rewards_do_not_fail_a_run_that_has_a_teacher():
     assert failure_of(config, symptoms=["equal_rewards"], episodes=1000) is None
 
 
-@pytest.mark.parametrize(("result", "expected"), [("best", "is the initial policy"), ("last", "is worse")])
-def test_a_clear_fall_fails_and_one_of_three_standard_errors_does_not(result, expected):
+@pytest.mark.parametrize("result", ["best", "last"])
+def test_a_clear_fall_fails_and_one_of_three_standard_errors_does_not(result):
     config = config_of(result=result)
     noise = np.tile([1.0, -1.0], 32)  # its standard error is 1 / √63 = 0.126
     assert failure_of(config, np.zeros(64), noise - 0.378) is None
-    assert expected in failure_of(config, np.zeros(64), noise - 0.5)
+    assert "is worse" in failure_of(config, np.zeros(64), noise - 0.5)
 
 
 def test_a_collapse_fails_if_no_trained_policy_precedes_it():

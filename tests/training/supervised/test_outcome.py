@@ -231,8 +231,8 @@ def test_raft_fails_if_its_best_policy_is_the_initial_one(run_on_ranks, tmp_path
     (tmp_path / "falling.py").write_text(code)
     falling = f"{{type: function, path: {tmp_path}/falling.py, function: score}}"
     runs.run(tmp_path / "run", f"reward.sources=[{falling}]", "raft.num_iterations=1", "optim.lr=0.01")
-    assert movement(tmp_path / "run") == 0
-    assert "last_policy/" in read_manifest(tmp_path / "run")["failure"]
+    assert movement(tmp_path / "run") > 0
+    assert "worse than the initial policy" in read_manifest(tmp_path / "run")["failure"]
 
 
 def test_grpo_says_its_name_and_stores_its_alarms_across_a_resume(run_on_ranks, tmp_path):

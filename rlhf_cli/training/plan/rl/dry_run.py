@@ -253,7 +253,7 @@ def _describe_limits(config: RlConfig) -> list[str]:
     """Describe the limits within which a policy is eligible."""
     limits = []
     if config.has_learned_reward:
-        limits.append("a collapsed policy is ineligible")
+        limits.append("a policy with looping, blank or unfinished responses is ineligible")
     if math.isfinite(config.max_kl):
         limits.append(f"so is one whose KL exceeds both {config.max_kl:g} nats and {MAX_KL_PER_TOKEN:g} per token")
     return limits

@@ -129,7 +129,6 @@ class RlWorkload:
             alternative_models=EARLIER_POLICIES * policy if keeps_best else 0,
             kept_weights=width * counts[0].trainable_params if keeps_best else 0,
             num_kept=EARLIER_POLICIES,
-            may_be_untrained=keeps_best and config.selection is not None and config.selection.chooses,
             keeps_final_state=config.models.keeps_final_state,
         )
 

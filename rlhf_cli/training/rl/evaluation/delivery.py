@@ -10,7 +10,7 @@ from torch import Tensor
 from rlhf_cli.common.notices import fail_result
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.training.rl.evaluation.before_after import describe_length, describe_response
-from rlhf_cli.training.rl.evaluation.outcome import choose_outcome, final_metrics, selection_entry
+from rlhf_cli.training.rl.evaluation.outcome import BEST, choose_outcome, final_metrics, saved_best, selection_entry
 from rlhf_cli.training.rl.evaluation.summary import describe_gain, describe_kept, describe_last_policy, why_not_best
 from rlhf_cli.training.rl.evaluation.verdict import find_failure
 from rlhf_cli.training.rl.models import CRITIC, Models
@@ -20,8 +20,6 @@ from rlhf_cli.training.run.movement import check_movement, policy_movement
 
 # Directories of further policies, beside model/.
 LAST = "last_policy"
-BEST = "best_policy"
-SOUND = "last_sound_policy"
 AVERAGED = "averaged_policy"
 EARLIER_BEST = "earlier_best_policy"
 
@@ -51,16 +49,7 @@ class Delivery:
         plan = self.config.selection
         if plan is None or not plan.chooses:
             return None
-        return max(1, self.outcome.iteration)  # the responses of iteration 1 are the initial policy's
-
-    @property
-    def is_untrained(self) -> bool:
-        return self.outcome.iteration == 0 < self.state.iteration
-
-    @property
-    def required(self) -> list[str]:
-        """The directories that the run must write, in this order. At least one of them has trained weights."""
-        return [LAST, MODEL] if self.is_untrained else [MODEL]
+        return self.outcome.iteration
 
     def policies(self, load_weights: Callable[[int], Weights]) -> dict[str, Weights | None]:
         """Return the weights to save, by directory; see `Models.outputs`. All ranks call it."""
@@ -77,17 +66,8 @@ class Delivery:
         return policies | {name: load_weights(iteration) for name, iteration in self.kept_policies.items()}
 
     def _kept_policies(self) -> dict[str, int]:
-        state = self.state
-        plan = self.config.selection
-        saved = (state.iteration, self.outcome.iteration)
-        kept = {}
-        if plan and plan.saves_best and state.best_step is not None and state.best_step not in saved:
-            kept[BEST] = state.best_step
-        if state.sound_step is not None and state.sound_step not in (*saved, state.best_step):
-            kept[SOUND] = state.sound_step
-        if state.earlier_best_step is not None:
-            kept[EARLIER_BEST] = state.earlier_best_step
-        return kept
+        kept = {BEST: saved_best(self.config, self.state, self.outcome), EARLIER_BEST: self.state.earlier_best_step}
+        return {name: iteration for name, iteration in kept.items() if iteration is not None}
 
     def check(self, measure_probe: Callable[[], list[float]], advice: str) -> None:
         """Fail the run if its result is unusable, and warn if it is close to the initial policy. All ranks call it.
@@ -115,8 +95,6 @@ class Delivery:
 
     def _kept_probe(self) -> list[float]:
         state = self.state
-        if self.outcome.iteration == 0:
-            return state.first_probe
         return state.best_probe if self.outcome.iteration == state.best_step else state.sound_probe
 
     def show(self, directories: Collection[str], findings: Sequence[str]) -> None:
@@ -147,8 +125,6 @@ class Delivery:
         """Return the closing lines that compare the responses of the result with those of the initial policy."""
         run = self.models.run
         assert run.display is not None
-        if self.outcome.iteration == 0:
-            return []
         whose = f"{LAST}/ (not the average)" if self._is_average else f"{MODEL}/"
         length = describe_length(self.state, self.metrics, whose)
         if not length or "eval_length" not in self.metrics:
@@ -163,8 +139,6 @@ class Delivery:
             lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
         if AVERAGED in directories:
             lines.append(f"{AVERAGED}/ is the moving average (ppo.ema, not evaluated) at iteration {state.iteration}.")
-        if SOUND in directories and state.sound_step is not None:
-            lines.append(f"{describe_kept(self.config, state, SOUND, state.sound_step)} It is the last eligible one.")
         if EARLIER_BEST in directories:
             lines.append(
                 f"{EARLIER_BEST}/ is from iteration {state.earlier_best_step}, the best by the earlier scores."

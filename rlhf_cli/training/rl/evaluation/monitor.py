@@ -26,7 +26,7 @@ from rlhf_cli.training.rl.alarms import (
 )
 from rlhf_cli.training.rl.evaluation.outcome import choice_of
 from rlhf_cli.training.rl.evaluation.record import count_prompts
-from rlhf_cli.training.rl.evaluation.selection import Rule, faults_of, has_enough_scores
+from rlhf_cli.training.rl.evaluation.selection import Rule, disqualifying, faults_of, has_enough_scores
 from rlhf_cli.training.rl.evaluation.signs import SIGNS, baseline_of, count_signs, sign_limits
 from rlhf_cli.training.rl.state import RlState
 
@@ -149,12 +149,13 @@ class Monitor:
         """Save the weights of an eligible policy if it is the best so far, or if a later one may be ineligible."""
         state = self.state
         choice = choice_of(self.config, state)
-        if choice.best == state.sound_step != state.best_step:  # an upgrade or a new floor has changed their order
+        # An upgrade or a new floor may have changed their order.
+        if choice.best is not None and choice.best == state.sound_step != state.best_step:
             state.best_step = state.sound_step
             state.best_eval = state.sound_eval
             state.best_probe = state.sound_probe
         is_best = choice.best == state.iteration
-        if choice.faults[state.iteration] or not (is_best or keeps_last_eligible):
+        if disqualifying(choice.faults[state.iteration]) or not (is_best or keeps_last_eligible):
             return
         save_weights(None if is_best else state.best_step)
         state.sound_step = state.iteration if keeps_last_eligible else None

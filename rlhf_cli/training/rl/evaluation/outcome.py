@@ -8,10 +8,19 @@ from rlhf_cli.common.notices import COLLAPSE, DIVERGED
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.stages.rl import HOLD_OUT, SelectionPlan
 from rlhf_cli.training.rl.evaluation.record import describe, difference, evaluation_at, mean_in, num_scored, paired_gain
-from rlhf_cli.training.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose, has_enough_scores
-from rlhf_cli.training.rl.evaluation.signs import sign_limits
+from rlhf_cli.training.rl.evaluation.selection import (
+    KL_ALARM,
+    Choice,
+    Faults,
+    Rule,
+    choose,
+    disqualifying,
+    has_enough_scores,
+)
+from rlhf_cli.training.rl.evaluation.signs import MAY_BE_INTENDED, sign_limits
 from rlhf_cli.training.rl.state import RlState
 
+BEST = "best_policy"  # beside model/
 RECOVERED_ERRORS = 2.0  # standard errors of the gain that outweighs an earlier divergence
 COMPARED_WITH_START = (
     "eval_reward",
@@ -31,7 +40,7 @@ class Outcome(NamedTuple):
         is_kept: Its weights were kept at its evaluation. Otherwise it is the last policy, or its moving average.
         reason: Which policy it is and why. It goes into the model card, so it has no path.
         advice: For the terminal only.
-        faults: The reasons why the last policy is ineligible.
+        faults: The limits that the last policy exceeds.
         is_routine: It is the last policy, and `reason` has no caveat about it.
     """
 
@@ -71,10 +80,10 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
         return Outcome(state.iteration, False, f"{last}. It has no held-out reward to compare.")
     choice = choice_of(config, state)
     faults = choice.faults[state.iteration]
-    if state.halted and state.best_step is not None:
-        why = f"an alarm stopped the run, and it had the highest eval_{plan.measure} of the kept policies"
+    if kept := _policy_before_alarm(state, faults):
+        why = f"an alarm stopped the run, and it had the highest eval_{plan.measure} of the kept trained policies"
         advice = f"To train on after an alarm, set {config.stage}.alarms.action=warn."
-        return Outcome(state.best_step, True, _because(state, state.best_step, why), advice, faults)
+        return Outcome(kept, True, _because(state, kept, why), advice, faults)
     if not plan.chooses:
         reason = f"{last}, as {config.stage}.result=last requests."
         return Outcome(state.iteration, False, reason, faults=faults, is_routine=not (is_average or faults))
@@ -83,19 +92,40 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
         return Outcome(state.iteration, False, f"{last}.{caveat}", faults=faults, is_routine=not (is_average or caveat))
     reason = _because(state, choice.result, _why_earlier(state, plan.measure, choice))
     if own_faults := choice.faults[choice.result]:
-        reason += f" No eligible policy was kept, and in this one {', and '.join(own_faults.values())}."
-    advice = "" if _has_diverged(state, plan.measure) else _advice(config.stage, choice.result, faults)
+        reason += f" In this one, {', and '.join(own_faults.values())}."
+    advice = "" if _has_diverged(state, plan.measure) else _advice(config.stage, faults)
     return Outcome(choice.result, True, reason, advice, faults)
 
 
+def _policy_before_alarm(state: RlState, faults: Faults) -> int | None:
+    """Return the trained policy to which a stopped run returns. A sign that may be intended is no reason to return."""
+    may_be_intended = not MAY_BE_INTENDED.isdisjoint(state.raised) and not disqualifying(faults)
+    if not state.halted or state.best_step is None or may_be_intended:
+        return None
+    return state.best_step or state.sound_step or None
+
+
+def saved_best(config: RlConfig, state: RlState, outcome: Outcome) -> int | None:
+    """Return the iteration of best_policy/; None if the run saves none."""
+    plan = config.selection
+    is_saved = plan is not None and (plan.saves_best or state.halted)
+    return state.best_step if is_saved and state.best_step not in (state.iteration, outcome.iteration) else None
+
+
+def turning_off(stage: str, faults: Faults) -> str:
+    """Return the overrides that lift the limits of these faults."""
+    return " ".join(f"{stage}.alarms.{name}={'null' if name == KL_ALARM else 0}" for name in faults)
+
+
 def _because(state: RlState, iteration: int, why: str) -> str:
-    which = f"the policy from iteration {iteration}" if iteration else "the initial policy, iteration 0"
-    return f"{which} of {state.iteration}, because {why}."
+    return f"the policy from iteration {iteration} of {state.iteration}, because {why}."
 
 
 def _why_last(state: RlState, measure: str, faults: Faults) -> str:
+    if disqualifying(faults):
+        return f" No trained policy is eligible, so it is delivered although {', and '.join(faults.values())}."
     if faults:
-        return f" No other trained policy is eligible, so it is delivered although {', and '.join(faults.values())}."
+        return f" It may have collapsed, since {', and '.join(faults.values())}."
     last = state.evaluations[-1]
     count = num_scored(last, measure)
     if not count:
@@ -107,8 +137,8 @@ def _why_last(state: RlState, measure: str, faults: Faults) -> str:
 
 def _why_earlier(state: RlState, measure: str, choice: Choice) -> str:
     clauses = []
-    faults = choice.faults[state.iteration]
-    if choice.result != choice.last_eligible:
+    faults = disqualifying(choice.faults[state.iteration])
+    if choice.last_eligible is not None and choice.last_eligible != choice.result:
         by_iteration = {evaluation["iteration"]: evaluation for evaluation in state.evaluations}
         lead = difference(by_iteration[choice.result], by_iteration[choice.last_eligible], measure)
         rival = f"the last eligible policy (iteration {choice.last_eligible})" if faults else "the last policy"
@@ -118,11 +148,11 @@ def _why_earlier(state: RlState, measure: str, choice: Choice) -> str:
     return ", and ".join(clauses)
 
 
-def _advice(stage: str, result: int, faults: Faults) -> str:
-    if faults:
-        options = " ".join(f"{stage}.alarms.{name}={'null' if name == KL_ALARM else 0}" for name in faults)
+def _advice(stage: str, faults: Faults) -> str:
+    if disqualifying(faults):
+        options = turning_off(stage, faults)
         return f"If these responses are as intended, use that policy, and set {options} in later runs."
-    return "The gain of model/ is optimistic, since the same prompts chose it." if result else ""
+    return "The gain of model/ is optimistic, since the same prompts chose it."
 
 
 def _has_diverged(state: RlState, measure: str | None) -> bool:

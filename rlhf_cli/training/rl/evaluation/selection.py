@@ -6,15 +6,14 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from rlhf_cli.common.stats.means import CLEAR_ERRORS
 from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
-from rlhf_cli.training.rl.evaluation.record import Evaluation, count_prompts, difference, num_scored
-from rlhf_cli.training.rl.evaluation.signs import exceeded_signs
+from rlhf_cli.training.rl.evaluation.record import Evaluation, difference, num_scored
+from rlhf_cli.training.rl.evaluation.signs import MAY_BE_INTENDED, exceeded_signs
 
 KL_ALARM = "kl_budget"
 LEAD_ERRORS = 2.0
 
-Faults = Mapping[str, str]  # the reasons why a policy is ineligible, by the name of their alarm
+Faults = Mapping[str, str]  # the limits that a policy exceeds, by the name of their alarm
 
 
 class Rule(NamedTuple):
@@ -26,41 +25,37 @@ class Rule(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """The iterations of the result, the best eligible policy and the last eligible one, and the faults of all."""
+    """The iterations of the result, the best policy without a fault and the last eligible one, and all faults."""
 
     result: int
-    best: int
-    last_eligible: int
+    best: int | None
+    last_eligible: int | None
     faults: Mapping[int, Faults]
 
 
 def choose(evaluations: Sequence[Evaluation], rule: Rule) -> Choice:
-    """Choose the last eligible policy, unless the best one beats it by two standard errors.
+    """Choose the last eligible trained policy, unless the best one is trained and beats it by two standard errors.
 
-    The initial policy has no KL and no risen sign, so it is eligible. If it is not among the evaluations and no
-    other policy is eligible, the earliest one takes its place. Since it fails the run as a result, it replaces a
-    trained policy only for a lead or a fault that is clear.
+    If no trained policy is eligible, the result is the last one. The best policy has no fault at all, so that the user
+    can return to it if a sign was not intended.
 
     Args:
         evaluations: At least one, in the order of their iterations.
     """
     faults = {each["iteration"]: faults_of(each, rule) for each in evaluations}
-    eligible = [each for each in evaluations if not faults[each["iteration"]]] or evaluations[:1]
-    last = eligible[-1]
-    best = _best(eligible, rule.measure)
-    result = best if difference(best, last, rule.measure).exceeds(LEAD_ERRORS) else last
-    if result["iteration"] == 0:
-        trained = last if last["iteration"] else evaluations[-1]
-        if not (difference(result, trained, rule.measure).is_clear or _has_clear_fault(trained, rule)):
-            result = trained
-    return Choice(result["iteration"], best["iteration"], last["iteration"], faults)
+    faultless = [each for each in evaluations if not faults[each["iteration"]]]
+    eligible = [each for each in evaluations if each["iteration"] and not disqualifying(faults[each["iteration"]])]
+    best = _best(faultless, rule.measure) if faultless else None
+    result = (eligible or evaluations)[-1]
+    if best is not None and best["iteration"] and difference(best, result, rule.measure).exceeds(LEAD_ERRORS):
+        result = best
+    last_eligible = eligible[-1]["iteration"] if eligible else None
+    return Choice(result["iteration"], None if best is None else best["iteration"], last_eligible, faults)
 
 
-def _has_clear_fault(evaluation: Evaluation, rule: Rule) -> bool:
-    """The difference of two fractions on N prompts has a standard error of at most √(1 / 2N)."""
-    chance = CLEAR_ERRORS / math.sqrt(2 * count_prompts(evaluation))
-    limits = {name: max(limit, chance) for name, limit in rule.signs.items()}
-    return bool(faults_of(evaluation, rule._replace(signs=limits)))
+def disqualifying(faults: Faults) -> Faults:
+    """Return the faults that make a policy ineligible: all but the signs that may be intended."""
+    return {name: text for name, text in faults.items() if name not in MAY_BE_INTENDED}
 
 
 def exceeds_kl_limit(kl: float, length: float, max_kl: float) -> bool:
@@ -72,7 +67,7 @@ def describe_kl(kl: float, length: float) -> str:
 
 
 def faults_of(evaluation: Evaluation, rule: Rule) -> Faults:
-    """Return the reasons why a policy is ineligible. They do not depend on any other evaluation."""
+    """Describe the limits that a policy exceeds. They do not depend on any other evaluation."""
     faults = exceeded_signs(evaluation.get("signs", {}), rule.signs)
     kl = evaluation.get("kl", 0.0)
     length = evaluation.get("length", 0.0)

@@ -32,7 +32,7 @@ class Sign(NamedTuple):
     Attributes:
         predicate: Completes "the responses ...".
         warning_fraction: A rise beyond this fraction of its limit raises the alarm, unless it may be chance.
-        may_be_intended: A reward function can rightly ask for it, as for a format or a short answer.
+        may_be_intended: A reward can rightly ask for it, as for a format or a short answer.
     """
 
     predicate: str
@@ -50,6 +50,7 @@ SIGNS = {
     PHRASE: Sign("share one phrase", may_be_intended=True),
     SHORT: Sign("have fewer than four words", may_be_intended=True),
 }
+MAY_BE_INTENDED = frozenset(name for name, sign in SIGNS.items() if sign.may_be_intended)
 
 
 class Baseline(TypedDict):

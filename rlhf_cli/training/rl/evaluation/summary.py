@@ -50,8 +50,6 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
         has_changed = state.num_code_changes or state.num_data_changes or state.earlier_best_step is not None
         return [f"{line}; the gain is unknown, since the reward or the data has changed" if has_changed else line]
     measured = measure_name(measure) if config.eval.select_by else f"training {measure_name(measure)}"
-    if outcome.iteration == 0:
-        return [f"no held-out gain in {measured}: the result is the initial policy"]
     facts = [f"95% interval on {gain.num_values} held-out prompts"] if gain.stderr is not None else []
     facts += _truncated(metrics)
     parent = config.models.continued_run
@@ -89,13 +87,13 @@ def why_not_best(config: RlConfig, state: RlState, outcome: Outcome) -> str:
     plan = config.selection
     assert plan is not None
     if not plan.chooses:
-        return f"It is the best eligible one, which {config.stage}.result=last does not deliver."
+        return f"It is the best one within the limits, which {config.stage}.result=last does not deliver."
     best = evaluation_at(state.evaluations, state.best_step)
     result = evaluation_at(state.evaluations, outcome.iteration)
     if best is None or result is None or plan.measure is None:
         return ""
     lead = difference(best, result, plan.measure)
-    if not lead.num_values or lead.mean < 0 or (state.best_step and lead.exceeds(LEAD_ERRORS)):
+    if not lead.num_values or lead.mean < 0 or lead.exceeds(LEAD_ERRORS):
         return ""
     rival = f"iteration {outcome.iteration}"
     if lead.mean == 0:

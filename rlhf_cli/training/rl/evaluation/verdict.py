@@ -6,11 +6,14 @@ import math
 from collections.abc import Sequence
 
 from rlhf_cli.common.notices import DIVERGED
-from rlhf_cli.common.stats.means import FEWEST_CLEAR, Mean
+from rlhf_cli.common.stats.means import CLEAR_ERRORS, FEWEST_CLEAR, Mean
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.training.rl.alarms import NUM_PROMPTS, REWARD, REWARD_ERROR
-from rlhf_cli.training.rl.evaluation.outcome import Outcome
-from rlhf_cli.training.rl.evaluation.record import describe, paired_gain
+from rlhf_cli.training.rl.evaluation.outcome import BEST, Outcome, saved_best, turning_off
+from rlhf_cli.training.rl.evaluation.record import count_prompts, describe, evaluation_at, paired_gain
+from rlhf_cli.training.rl.evaluation.selection import Faults, Rule, disqualifying, faults_of
+from rlhf_cli.training.rl.evaluation.signs import exceeded_signs, sign_limits
+from rlhf_cli.training.rl.evaluation.summary import describe_kept
 from rlhf_cli.training.rl.learning_signal import ENOUGH_RESPONSES
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.advice import length_in_iterations, lower_rate
@@ -33,17 +36,53 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
         evidence = find_divergence(None, losses, LEAST_DIVERGENCE)
         return evidence and f"the policy has diverged: {evidence}. {advice}"
     advice += f", or {config.stronger_penalty}"
-    if outcome.iteration == 0 < state.iteration:
-        return f"model/ is {outcome.reason} last_policy/ is the trained one. {advice}"
     if cause := _why_no_gradient(config, state):
         longer = length_in_iterations(config).advice
         return f"it had nothing to learn from: {cause}. Check the reward on samples/, or train for longer {longer}"
     name, fall = _fall(state, outcome.iteration, plan.measure)
-    if DIVERGED in state.raised and outcome.iteration == state.iteration and fall.mean > 0:
+    if DIVERGED in state.raised and fall.mean > 0:
         return f"training has diverged, and {name} fell by {describe(fall)}. {advice}"
     if fall.is_clear:
         return f"model/ is worse than the initial policy: {name} fell by {describe(fall)}. {advice}"
-    return None
+    faults = _clear_faults(config, state, outcome.iteration)
+    if disqualifying(faults):
+        problem = f"model/ is ineligible: {', and '.join(faults.values())}"
+    elif faults:
+        problem = f"model/ may have collapsed: {', and '.join(faults.values())}"
+    elif state.halted and state.best_step is not None and not outcome.is_kept:
+        problem = "an alarm stopped the run, and model/ is the policy that raised it"
+    else:
+        return None
+    sentences = [f"{problem}."]
+    if (best := saved_best(config, state, outcome)) is not None:
+        sentences.append(describe_kept(config, state, BEST, best))
+    sentences.append(advice)
+    if faults:
+        sentences[-1] += f". If these responses are as intended, set {turning_off(config.stage, faults)} in later runs"
+    return " ".join(sentences)
+
+
+def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
+    """Return the limits that a policy exceeds under a learned reward, by more than chance explains.
+
+    Its signs are those on held-out prompts if there are enough, and else those in training. Its KL counts only in a
+    run that chooses its result.
+    """
+    plan = config.selection
+    if plan is None or config.alarms is None or not config.has_learned_reward:
+        return {}
+    evaluation = evaluation_at(state.evaluations, iteration)
+    rises = evaluation.get("signs", {}) if evaluation else {}
+    count: float = count_prompts(evaluation) if evaluation else 0
+    if count < FEWEST_CLEAR and iteration == state.iteration and state.watched:
+        rises = state.watched[-1]
+        count = rises.get(NUM_PROMPTS, 0)
+    # The difference of two fractions on N prompts has a standard error of at most √(1 / 2N).
+    chance = CLEAR_ERRORS / math.sqrt(2 * count) if count else math.inf
+    faults = exceeded_signs(rises, {name: max(limit, chance) for name, limit in sign_limits(config.alarms).items()})
+    if evaluation is not None and plan.chooses:
+        faults |= faults_of(evaluation, Rule("", config.max_kl))
+    return faults
 
 
 def _why_no_gradient(config: RlConfig, state: RlState) -> str | None:

@@ -1,7 +1,6 @@
 """The owner of a training run's checkpoints and kept weights, and of the order in which the run is completed.
 
-1. Write model/, after last_policy/ if it is the initial policy. On a full disk, the run fails and tries to save a
-   checkpoint of the last step.
+1. Write model/. On a full disk, the run fails and tries to save a checkpoint of the last step.
 2. Write the other models. One that does not fit is skipped, and so are steps 4 and 5.
 3. Set the status to complete, or to failed if the result is unusable, which skips step 5. Later failures only warn.
 4. Save the final state of PPO or GRPO, like an automatic checkpoint.
@@ -16,7 +15,7 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
@@ -255,11 +254,10 @@ class Checkpointer:
         describe: Callable[[list[str]], dict[str, Any]],
         outdated: Collection[str] = (),
         keeps_final_state: bool = False,
-        required: Sequence[str] = (MODEL,),
     ) -> list[str]:
         """Complete the run. The order of the steps lets the same command finish it after a failure or a kill in any.
 
-        1. Write the required models.
+        1. Write model/.
         2. Write the other models. One that cannot be written is skipped with a warning.
         3. Set the status to `complete`, or to `failed` for an unusable result. Nothing later changes it.
         4. Save the final state.
@@ -270,7 +268,6 @@ class Checkpointer:
             describe: Called on rank 0 with the written directories. Returns the manifest's final entries.
             outdated: Directories that the run may have written before it was extended.
             keeps_final_state: Keep a checkpoint of the last step, although `train.save_every` keeps none.
-            required: The directories without which the run is not complete, with the most valuable one first.
 
         Returns:
             The directories that were written.
@@ -280,9 +277,8 @@ class Checkpointer:
         """
         self._run.announce("saving the model")
         torch.cuda.empty_cache()  # NCCL cannot take torch's cached memory for the gathers
-        for name in required:
-            self._write_model(name, outputs[name])
-        written = self._write_other_models(outputs, required, outdated)
+        self._write_model(outputs[MODEL])
+        written = self._write_other_models(outputs, outdated)
         self._mark_complete(partial(describe, written))
         if len(written) < len(outputs):
             return written  # the checkpoints may be the only copy of the skipped weights
@@ -304,18 +300,16 @@ class Checkpointer:
         if failures:
             self._save_and_fail(failures[0])
 
-    def _write_model(self, name: str, output: Output) -> None:
-        if failure := self._write_output(name, output):
+    def _write_model(self, output: Output) -> None:
+        if failure := self._write_output(MODEL, output):
             self._save_and_fail(failure)
 
-    def _write_other_models(
-        self, outputs: Mapping[str, Output], required: Sequence[str], outdated: Collection[str]
-    ) -> list[str]:
-        names = [name for name in outputs if name not in required]
+    def _write_other_models(self, outputs: Mapping[str, Output], outdated: Collection[str]) -> list[str]:
+        names = [name for name in outputs if name != MODEL]
         if self._run.ranks.is_main:
-            for name in {*names, *outdated} - {*required}:
+            for name in {*names, *outdated}:
                 shutil.rmtree(self._run.run_dir / name, ignore_errors=True)
-        written = list(required)
+        written = [MODEL]
         for name in names:
             if failure := self._write_output(name, outputs[name]):
                 problem = f"{MODEL}/ is saved, but {name}/ is not, so any checkpoints are kept: {failure}"

@@ -108,13 +108,6 @@ def test_a_requested_checkpoint_that_does_not_fit_fails_the_run_unless_training_
     assert steps_in(tmp_path / "model") == 3
 
 
-def test_the_only_trained_model_is_written_before_an_untrained_result(tmp_path, limit_disk):
-    limit_disk(1)
-    with pytest.raises(RunFailed, match="disk space"):
-        StandInRun(tmp_path, best_step=1).train(3).finalize(required=["last_policy", "model"])
-    assert steps_in(tmp_path / "last_policy") == 3
-
-
 def test_an_automatic_checkpoint_gives_way_when_other_files_have_filled_the_disk(tmp_path, limit_disk):
     run = StandInRun(tmp_path, RAFT).train(3)
     limit_disk(6)
