@@ -21,6 +21,7 @@ from typing import Any
 from rlhf_cli.api.functions import as_source
 from rlhf_cli.api.rows import DIGEST_LENGTH, is_rows, write_rows
 from rlhf_cli.common.files import write_text
+from rlhf_cli.common.presence import entries, exists, is_dir, is_file
 from rlhf_cli.errors import ConfigError, Problem, require_local
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.options import item_class, names_data, split_function, takes_function
@@ -71,7 +72,7 @@ class Inputs:
     @cached_property
     def folder(self) -> Path:
         folder = Path(f"{self.run_dir.resolve()}.inputs")
-        for missing in [path for path in (folder, *folder.parents) if not path.exists()][::-1]:
+        for missing in [path for path in (folder, *folder.parents) if not exists(path)][::-1]:
             self.undo.callback(_remove_if_empty, missing)
         return folder
 
@@ -145,9 +146,9 @@ class Inputs:
         with tempfile.TemporaryDirectory(prefix=".", dir=self.folder) as scratch:
             written = write_rows(rows, key, Path(scratch))
             path = self.folder / written.name
-            if not path.exists():
+            if not exists(path):
                 self.undo.callback(_remove, path)
-            if not path.is_dir():  # a file is replaced, in case it was edited
+            if not is_dir(path):  # a file is replaced, in case it was edited
                 written.replace(path)
         return path
 
@@ -176,19 +177,19 @@ class Inputs:
             return None
         named = set(strings(StoredRun.open(self.run_dir).config).values())
         named |= {function.file for function in map(split_function, named) if function}
-        return next((file for file in self.folder.glob("functions-*.py") if str(file) in named), None)
+        return next((file for file in entries(self.folder, "functions-*.py") if str(file) in named), None)
 
     def _path_for(self, text: str) -> Path:
         """A file that has this text or does not exist. One that was edited no longer has the text of its name."""
         path = self.folder / f"functions-{_digest(text)}.py"
-        while path.exists() and not _holds(path, text):
+        while exists(path) and not _holds(path, text):
             path = path.with_stem(f"{path.stem}_")
         return path
 
     def _write(self, path: Path, text: str) -> None:
         if _holds(path, text):
             return
-        if path.exists():
+        if exists(path):
             self.undo.callback(write_text, path, path.read_text(encoding="utf-8"))
         else:
             self.undo.callback(_remove, path)
@@ -211,11 +212,11 @@ def _digest(text: str) -> str:
 
 
 def _holds(path: Path, text: str) -> bool:
-    return path.is_file() and path.read_bytes() == text.encode()
+    return is_file(path) and path.read_bytes() == text.encode()
 
 
 def _remove(path: Path) -> None:
-    if path.is_dir():
+    if is_dir(path):
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from rlhf_cli.commands.report.runs import find_runs
 from rlhf_cli.commands.status import format_size
+from rlhf_cli.common.presence import entries, is_dir
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, DataError, RlhfError, message
 from rlhf_cli.runs.stored_run import StoredRun
@@ -76,7 +77,7 @@ def _nearby_runs(runs: list[Path]) -> set[Path]:
 
 
 def _set_aside_in(folders: set[Path]) -> list[Path]:
-    return sorted(path for folder in folders for path in (folder / REPLACED).glob("*.[0-9]*") if path.is_dir())
+    return sorted(path for folder in folders for path in entries(folder / REPLACED, "*.[0-9]*") if is_dir(path))
 
 
 def _report(verdict: Verdict, sizes: Counter[str]) -> None:

@@ -18,6 +18,7 @@ from rlhf_cli.commands.report.chain import ChainBox, Lineage
 from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import RunRecord, by_start, find_runs
 from rlhf_cli.common.notices import WARNING, Notice, affecting_result, notify, stored_notices
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.common.wrapping import aligned, print_wrapped, terminal_width, text_width
 from rlhf_cli.errors import EXIT_DONE, message
 from rlhf_cli.options.schema.stages.info import REWARD
@@ -249,7 +250,7 @@ def _warning_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
 
 def _disk_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
     for folder in sorted({status.path.parent / REPLACED for status in statuses}):
-        if folder.is_dir():
+        if is_dir(folder):
             yield f"{folder} holds {format_size(_size(folder))} of runs that were set aside"
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import yaml
 
+from rlhf_cli.common import presence
 from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.errors import CheckpointError, DataError, RunFailed
 
@@ -82,7 +83,7 @@ def whole_rows(path: Path, advice: str) -> list[dict[str, Any]]:
 
 def whole_lines(path: Path, advice: str) -> Iterator[tuple[int, dict[str, Any]]]:
     """The offsets and rows of a file that may not exist yet. A corrupt line raises CheckpointError with the advice."""
-    for number, offset, row in scan_lines(path) if path.is_file() else ():
+    for number, offset, row in scan_lines(path) if presence.is_file(path) else ():
         if row is None:
             raise CheckpointError(f"{path}:{number} is corrupt; {advice}")
         yield offset, row
@@ -120,8 +121,8 @@ def directory_aside(final: Path) -> Iterator[Path]:
     except Exception:
         shutil.rmtree(aside, ignore_errors=True)  # on a full disk it would stand in the way of everything else
         raise
-    for path in aside.rglob("*"):
-        if path.is_file():
+    for path in presence.entries(aside, "**/*"):
+        if presence.is_file(path):
             follow_umask(path)
             sync(path)
     put_in_place(aside, final, final.with_name(f".{final.name}.old"))
@@ -130,7 +131,7 @@ def directory_aside(final: Path) -> Iterator[Path]:
 def put_in_place(aside: Path, final: Path, old: Path) -> None:
     """Give a complete directory its final name. old: what a former one of that name is called in between."""
     shutil.rmtree(old, ignore_errors=True)
-    if final.exists():
+    if presence.exists(final):
         final.rename(old)
     aside.rename(final)
     sync(final.parent)
@@ -215,7 +216,8 @@ def digest_files(paths: Iterable[Path], digest: Callable[[Path], str] = digest_f
 
 def digest_tree(directory: Path) -> str:
     """sha256 over names and contents of all files below a directory, except for a model card of ours."""
-    total, paths = hashlib.sha256(), sorted(path for path in directory.rglob("*") if path.is_file())
+    total = hashlib.sha256()
+    paths = [path for path in presence.entries(directory, "**/*") if presence.is_file(path)]
     card = directory / CARD
     if card in paths and CARD_MARK.encode() in card.read_bytes():
         paths.remove(card)

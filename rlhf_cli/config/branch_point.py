@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.presence import entries
 from rlhf_cli.config.request import Draft
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.edits import option_in
@@ -35,7 +36,7 @@ def with_branch_point(draft: Draft, resumed: Path | None) -> Draft:
         checkpoint = Path(StoredRun.open(resumed).config.get("ppo", {}).get("continue_from") or "")
         reason = f"from which {resumed} has branched"
     elif (status := StoredRun.open(parent).live.status) not in ("complete", "running"):
-        checkpoint = max(filter(is_checkpoint, parent.glob(f"{CHECKPOINTS}/step_*")), default=Path())
+        checkpoint = max(filter(is_checkpoint, entries(parent, f"{CHECKPOINTS}/step_*")), default=Path())
         reason = f"its newest checkpoint (status: {status})"
     else:
         return draft

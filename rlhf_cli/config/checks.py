@@ -16,6 +16,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.config.branch_point import CONTINUE_FROM
 from rlhf_cli.data.read.annotations import rewrites_problems
 from rlhf_cli.data.read.scored_runs import selection_problem
@@ -257,7 +258,7 @@ def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool
     generation = section_of(config, schema.WritingConfig)
     if generation is not None:
         vllm = generation.vllm
-        if generation.engine == "vllm" and not vllm.python_path.is_file():
+        if generation.engine == "vllm" and not is_file(vllm.python_path):
             key = "generation.vllm.python" if vllm.python else "generation.engine"
             wrong = f"{vllm.python_path} does not exist"
             problems.add(key, f"vLLM runs in its own Python environment, and {wrong}; run `rlhf install-vllm`")
@@ -291,7 +292,7 @@ def _check_merge(problems: Problems, merge: schema.MergeConfig) -> None:
         return
     if not adapter.base:
         problems.add("merge.base", f"is required: {adapter.named} does not name its base model")
-    elif not (Path(adapter.base).expanduser().is_dir() or artifacts.is_hub_id(adapter.base)):
+    elif not (is_dir(Path(adapter.base).expanduser()) or artifacts.is_hub_id(adapter.base)):
         problems.add("merge.base", f"is required: the adapter's base model {adapter.base} no longer exists")
 
 
@@ -339,7 +340,7 @@ def _check_environment_reward(
 
 def _check_python_file(problems: Problems, key: str, path: str) -> None:
     file = Path(path).expanduser()
-    if not file.is_file():
+    if not is_file(file):
         problems.add(key, f"no such file: {path}{artifacts.near(file)}")
     elif file.suffix != ".py":
         problems.add(key, f"{path} is not a Python file (.py)")
@@ -426,11 +427,11 @@ def _check_branch(problems: Problems, config: schema.RlConfig, found: Artifact) 
     """A branch needs the models of its parent: the same reference, and the same frozen weights."""
     run_dir = Path(found.named).expanduser()
     metrics = run_dir / "metrics.jsonl"
-    has_state = is_branch_point(run_dir) or (metrics.is_file() and metrics.stat().st_size)
+    has_state = is_branch_point(run_dir) or (is_file(metrics) and metrics.stat().st_size)
     if found.manifest.get("stage") != config.stage or not has_state:
         problems.add(CONTINUE_FROM, f"{found.named} is not a PPO or GRPO run with metrics, nor one of its checkpoints")
         return
-    if config.models.critic is not None and not any(critic_of(run_dir).glob("*.safetensors")):
+    if config.models.critic is not None and not any(entries(critic_of(run_dir), "*.safetensors")):
         problems.add(CONTINUE_FROM, f"{found.named} has no critic/; restore it, or use model.path={found.named}")
     values = schema.to_dict(config)
     parent = StoredRun.open(run_dir)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import sync
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.data.images import ImagePath, ImageRef, digest_of, image_bytes
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.shown_images import join_marked
@@ -74,7 +75,7 @@ def with_kept_images(rows: Iterable[Row], run_dir: Path) -> list[Row]:
         if not DIGEST.fullmatch(file.stem):
             return path
         image = ImageRef(file.stem, path)
-        if not copy_path(image, run_dir).is_file() and digest_of(_read(file)) != image.digest:
+        if not is_file(copy_path(image, run_dir)) and digest_of(_read(file)) != image.digest:
             return path  # a user's file that is named by another kind of hash
         return keep_image(image, run_dir, may_link=True).path
 
@@ -104,7 +105,7 @@ def keep_image(image: ImageRef, run_dir: Path, may_link: bool = False) -> ImageR
         may_link: Nobody edits the file, so a hard link is as good as a copy.
     """
     path = copy_path(image, run_dir)
-    if not path.is_file():
+    if not is_file(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         if not (may_link and _link(image.path, path)):
             aside = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")

@@ -29,7 +29,7 @@ from xxhash import xxh3_128
 
 from rlhf_cli.common.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
 from rlhf_cli.common.notices import notify
-from rlhf_cli.common.presence import is_dir, is_file
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.distributed.ranks import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.store.bases import carry_model
@@ -124,7 +124,7 @@ def _write_files(aside: Path, ranks: Ranks, parts: Parts) -> dict[str, str]:
     """Write the parts to the disk, and return the checksums of all ranks' files."""
     with failing_together():
         _write(aside, ranks, parts)
-    files = broadcast_object([str(p.relative_to(aside)) for p in sorted(aside.rglob("*")) if p.is_file()])
+    files = broadcast_object([str(p.relative_to(aside)) for p in entries(aside, "**/*") if is_file(p)])
     checksums = {}
     with failing_together():
         for file in files[ranks.rank :: ranks.world_size]:
@@ -172,7 +172,7 @@ def _write(directory: Path, ranks: Ranks, parts: Parts) -> None:
 
 
 def newest_first(run_dir: Path) -> list[Path]:
-    return sorted((run_dir / CHECKPOINTS).glob("step_" + 8 * "[0-9]"), reverse=True)
+    return sorted(entries(run_dir / CHECKPOINTS, "step_" + 8 * "[0-9]"), reverse=True)
 
 
 def removable(run_dir: Path) -> list[Path]:
@@ -228,13 +228,13 @@ def newest_valid(run_dir: Path) -> Path | None:
     root = run_dir / CHECKPOINTS
     if not is_dir(root):
         return None
-    for leftover in root.glob(f"{OLD}step_*"):
+    for leftover in entries(root, f"{OLD}step_*"):
         final = root / leftover.name.removeprefix(OLD)
         if is_dir(final):
             shutil.rmtree(leftover)
         else:
             leftover.rename(final)  # killed between the two renames of `put_in_place`
-    for leftover in root.glob(f"{PARTIAL_PREFIX}step_*"):
+    for leftover in entries(root, f"{PARTIAL_PREFIX}step_*"):
         final = root / leftover.name.removeprefix(PARTIAL_PREFIX)
         if find_damage(leftover) or not find_damage(final):
             shutil.rmtree(leftover)

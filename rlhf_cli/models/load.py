@@ -29,6 +29,7 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, dot
 from transformers.integrations import is_deepspeed_zero3_enabled
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, cached_file
 
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.errors import ModelError, UnknownStructure, install_hint
 from rlhf_cli.models.architecture import caps_attention, context_length, plain_model
 from rlhf_cli.models.classes import (
@@ -101,7 +102,7 @@ def read_config(path: Path | str, revision: str | None = None, trust_remote_code
             raise ValueError(f"architectures is {config.architectures}; allowed: names")
     except Exception as error:
         raise explain_load_error(error, path, "config") from error
-    if not Path(path).expanduser().is_dir():
+    if not is_dir(Path(path).expanduser()):
         cached = try_to_load_from_cache(str(path), CONFIG, revision=revision)
         if isinstance(cached, str):  # .../snapshots/COMMIT/config.json
             set_commit_hash(config, Path(cached).parent.name)  # for save_adapter
@@ -120,7 +121,7 @@ def _with_nested_text_config(config: PretrainedConfig, revision: str | None) -> 
 
 def local_folder(path: Path | str, revision: str | None) -> Path | None:
     """A model's directory, or the snapshot of a Hub id with the files that are downloaded so far."""
-    if path and Path(path).expanduser().is_dir():
+    if path and is_dir(Path(path).expanduser()):
         return Path(path).expanduser()
     cached = try_to_load_from_cache(str(path), CONFIG, revision=revision) if is_hub_id(path) else None
     return Path(cached).parent if isinstance(cached, str) else None
@@ -368,7 +369,7 @@ def grow_embeddings(model: PreTrainedModel, num_tokens: int) -> None:
 def _check_safetensors_only(path: Path | str, revision: str | None) -> None:
     """Raise ModelError unless the weights are a model's and in safetensors files: others are pickled, and reading them
     can run code. So an index may name only such files beside it: transformers would follow it anywhere."""
-    if Path(path).expanduser().is_dir():
+    if is_dir(Path(path).expanduser()):
         with at_key("model.path"):
             check_weights(Path(path).expanduser())
     try:
@@ -416,7 +417,7 @@ def explain_load_error(error: Exception, path: Path | str, what: str) -> ModelEr
         )
     if not path:
         return ModelError(f"model.arch: this model cannot be built: {first}")
-    if Path(path).expanduser().is_dir():
+    if is_dir(Path(path).expanduser()):
         return ModelError(f"{path}: the {what} cannot be loaded: {first}")
     if is_offline_mode():
         return ModelError(

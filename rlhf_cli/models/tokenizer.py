@@ -11,6 +11,7 @@ from typing import Any, Literal
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import check_depth, explain_load_error
 from rlhf_cli.store.artifacts import Artifact, has_tokenizer
@@ -71,7 +72,7 @@ def load_tokenizer(
     """The tokenizer of a local directory or hub id. Raises ModelError with what to do when there is none."""
     empty = ModelError(f"{path}: has no tokenizer files (tokenizer.json); set model.tokenizer.path to a tokenizer")
     local = Path(path).expanduser()
-    if local.is_dir() and not has_tokenizer(local):
+    if is_dir(local) and not has_tokenizer(local):
         raise empty
     try:
         check_depth(path, revision)  # transformers looks at the model's config, too

@@ -9,6 +9,7 @@ from typing import Any
 from transformers.models.auto import modeling_auto as auto
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES
 
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.models.classes import AUTO_CAUSAL_LM, AUTO_CLASSIFIER
 from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.models.save.chat_template import stored_templates
@@ -35,7 +36,7 @@ def adapter_usage(folder: Path, manifest: Mapping[str, Any], has_hub_base: bool,
         lines.append(MERGE_FIRST)
     if read_settings(folder / ADAPTER).get("target_parameters"):
         lines.append("It adapts the fused experts of transformers 5. Merge it before you use it with transformers 4.")
-    if (folder / GENERATION_CONFIG).is_file() and not has_images:
+    if is_file(folder / GENERATION_CONFIG) and not has_images:
         lines.append("Pass the adapter's tokenizer and stop tokens to `pipeline`, which otherwise takes the base's:")
         lines.append(_pipeline_example(folder, manifest))
     return lines

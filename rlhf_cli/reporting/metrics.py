@@ -12,6 +12,7 @@ import torch
 
 from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.options.schema import LoggingConfig
 from rlhf_cli.reporting.trackers import open_trackers
 from rlhf_cli.reporting.trackers.delivery import close_all
@@ -82,7 +83,7 @@ class PeakFlops:
 def read_metrics(run_dir: Path) -> list[dict[str, Any]]:
     """The lines of metrics.jsonl, without those that are damaged: a run needs none of them to go on."""
     path = run_dir / "metrics.jsonl"
-    lines, damaged = read_rows(path, lambda line: isinstance(line.get("step"), int)) if path.is_file() else ([], [])
+    lines, damaged = read_rows(path, lambda line: isinstance(line.get("step"), int)) if is_file(path) else ([], [])
     for number in damaged:
         notify("stale_file", f"{path}:{number} is corrupt and was skipped")
     return list(map(upgrade_metrics, lines))

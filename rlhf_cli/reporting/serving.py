@@ -7,6 +7,8 @@ import secrets
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
+from rlhf_cli.common.presence import is_file
+
 SECRET = ".secret"  # a file, so that an open page still works after a restart
 LOOPBACK_NAMES = ("127.0.0.1", "localhost")
 HEADERS = {
@@ -28,7 +30,7 @@ class Rejected(Exception):
 def read_keys(folder: Path, names: list[str]) -> dict[str, str]:
     """The key in the address of each name, the same at every start. No key reveals another. Raises OSError."""
     path = folder / SECRET
-    if not path.is_file():
+    if not is_file(path):
         aside = path.with_suffix(".tmp")
         aside.unlink(missing_ok=True)
         aside.touch(0o600, exist_ok=False)

@@ -15,6 +15,7 @@ import safetensors.numpy
 from rlhf_cli.common.files import whole_lines, whole_rows
 from rlhf_cli.common.lazy_map import LazyMap
 from rlhf_cli.common.lines import drop_cut_line, row_at
+from rlhf_cli.common.presence import entries, is_file
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import AgentRecord, Episode, Response, Sample, ToolUse
@@ -34,7 +35,7 @@ def response_line(number: int, sample: Sample, **columns: Any) -> str:
 
 def scan_responses(folder: Path) -> Iterator[tuple[Path, int, Row]]:
     """Yield the rows of all ranks' files written_RANK.jsonl, each after its file and its offset."""
-    for path in sorted(folder.glob("written_*.jsonl")):
+    for path in entries(folder, "written_*.jsonl"):
         for offset, row in whole_lines(path, ADVICE):
             yield path, offset, row
 
@@ -194,7 +195,7 @@ def _sampled(row: Row, pieces: Sequence[Sampled]) -> Sampled:
 
 def open_to_append(path: Path) -> TextIO:
     """Behind the last whole line: a kill may have cut the one after it."""
-    if path.is_file():
+    if is_file(path):
         drop_cut_line(path)
     return path.open("a", encoding="utf-8", buffering=1)  # a line is on its way to the disk when it is whole
 

@@ -16,6 +16,7 @@ from typing import Any
 import yaml
 
 from rlhf_cli.common.messages import tell
+from rlhf_cli.common.presence import exists, is_dir
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.options.schema import written
 from rlhf_cli.runs.inputs import ComparedInput, set_path
@@ -44,7 +45,7 @@ def prepare_branch_point(path: str) -> None:
     """`prepare_checkpoint`, and for a checkpoint of PPO or GRPO also the other files that a branch reads."""
     place = Path(path).expanduser().resolve()
     if is_checkpoint(place) and StoredRun.open(place.parent.parent).manifest.get("stage") == "ppo":
-        _prepare([path], is_branch_point, partial(convert, module="checkpoint_branch"), (place / "critic").is_dir())
+        _prepare([path], is_branch_point, partial(convert, module="checkpoint_branch"), is_dir(place / "critic"))
     else:
         prepare_checkpoint(path)
 
@@ -96,7 +97,7 @@ def _model_config(run: StoredRun, needs_critic: bool) -> dict[str, Any]:
     for named, state in inputs:
         if state == "changed":
             raise ModelError(f"{named.option}: {named.path} has changed since the run read it; restore it")
-        if named.kind != "base" and named.place.exists():
+        if named.kind != "base" and exists(named.place):
             set_path(values, named)
     return values
 

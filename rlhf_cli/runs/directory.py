@@ -15,6 +15,7 @@ import yaml
 
 from rlhf_cli.common.files import directory_aside, write_json, write_text
 from rlhf_cli.common.messages import tell
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.automatic.optimization import RATES
@@ -64,7 +65,7 @@ def restore(version: StoredRun, current: StoredRun) -> Path | None:
     aside = next_aside_path(place)
     with _rejecting(f"{version.path} cannot be moved back to {current.path}"), _lock_unchanged(version):
         update_manifest(version.path, restored=utc_now())
-        if not any(place.glob("*")):
+        if not any(entries(place, "*")):
             version.path.rename(place)
             return None
         with _lock_unchanged(current):
@@ -101,7 +102,7 @@ def _try_saving(run_dir: Path, stage: str) -> None:
         return
     problem = f"the file system of {run_dir} cannot save a checkpoint"
     advice = "it must rename folders and append to files, which many bucket mounts cannot. Use a local or network disk"
-    for home in filter(Path.is_dir, (run_dir, run_dir / CHECKPOINTS)):  # which may be a link to another disk
+    for home in filter(is_dir, (run_dir, run_dir / CHECKPOINTS)):  # which may be a link to another disk
         trial = home / TRIAL
         try:
             for _ in range(2):  # the second one replaces the first
@@ -114,7 +115,7 @@ def _try_saving(run_dir: Path, stage: str) -> None:
                 raise
             raise refusal(f"{problem} ({error}); {advice}") from None
         finally:
-            for folder in home.glob(f"*{TRIAL}*"):
+            for folder in entries(home, f"*{TRIAL}*"):
                 shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -125,11 +126,11 @@ def _write_upgrade(run: StoredRun) -> None:
     if is_current(manifest):
         return
     originals = run_dir / ORIGINALS / f"manifest_{manifest['schema_version']}"
-    if not originals.is_dir():
+    if not is_dir(originals):
         originals.parent.mkdir(exist_ok=True)
         with directory_aside(originals) as folder:
             for name in (RUN_CONFIG, CHOICES, MANIFEST, METRICS, "data.json"):
-                if (run_dir / name).is_file():
+                if is_file(run_dir / name):
                     shutil.copy2(run_dir / name, folder)
     config = run.config
     if choices := read_choices(run_dir):

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.files import Stamps, stamp_files
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
@@ -58,11 +59,11 @@ class Input(NamedTuple):
     @property
     def run_dir(self) -> Path | None:
         """The run that made it, resolved."""
-        folder = self.place.parent if self.kind == "data" and self.place.is_file() else self.place
+        folder = self.place.parent if self.kind == "data" and is_file(self.place) else self.place
         found = None
         with suppress(ModelError):
-            found = run_of(folder) if folder.is_dir() else None
-        return found.resolve() if found and (found / MANIFEST).is_file() else None
+            found = run_of(folder) if is_dir(folder) else None
+        return found.resolve() if found and is_file(found / MANIFEST) else None
 
 
 class RecordedInput(NamedTuple):
@@ -166,21 +167,21 @@ def files_of(named: Input) -> dict[str, Path]:
     if named.kind == "checkpoints" or (named.kind in MODEL_KINDS and is_checkpoint(place)):
         pattern = "step_*/*/*.safetensors" if named.kind == "checkpoints" else "*/*.safetensors"
         # A checkpoint that has replaced another has no model/ yet.
-        parts = [path for path in sorted(place.glob(pattern)) if path.parent.name != "model"]
+        parts = [path for path in entries(place, pattern) if path.parent.name != "model"]
         return {str(path.relative_to(place)): path for path in parts}
     if named.kind in MODEL_KINDS:
         files = model_files(model_folder(named))
         if named.kind == "tokenizer":
             return {name: file for name, file in files.items() if _matches(name, TOKENIZER_PATTERNS)}
         return files
-    if place.is_file():
+    if is_file(place):
         return {place.name: place}
     if named.kind == "file":
-        return {str(path.relative_to(place)): path for path in sorted(place.rglob("*")) if path.is_file()}
+        return {str(path.relative_to(place)): path for path in entries(place, "**/*") if is_file(path)}
     if named.kind != "data":
         return {}
     if is_saved_dataset(place):  # `datasets` adds cache-*.arrow to it
-        paths = [path for path in sorted(place.rglob("*.arrow")) if not path.name.startswith("cache-")]
+        paths = [path for path in entries(place, "**/*.arrow") if not path.name.startswith("cache-")]
     else:
         try:
             paths = list(local_files(str(place), named.split))

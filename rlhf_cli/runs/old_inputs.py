@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import digest_file, digest_tree
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import SourceConfig
@@ -23,7 +24,7 @@ def has_changed(run_dir: Path, manifest: Mapping[str, Any], written: str, named:
         return _has_other_data(run_dir, manifest, written, named)
     digests = _stored_digests(manifest, written, named)
     if digests and named.kind == "code":
-        return named.place.is_file() and digest_file(named.place) not in digests
+        return is_file(named.place) and digest_file(named.place) not in digests
     return named.kind == "model" and _has_newer_weights(manifest, named) and has_other_files(manifest, written, named)
 
 
@@ -39,7 +40,7 @@ def _has_other_data(run_dir: Path, manifest: Mapping[str, Any], written: str, na
         sources += json.loads((run_dir / "data.json").read_text(encoding="utf-8"))["datasets"]["ptx"]["sources"]
     digests = {source.get("digest") for source in sources if source.get("path") == written} - {None}
     # Releases differ in which files of a directory they read.
-    if digests and (named.place.is_file() or named.run_dir):
+    if digests and (is_file(named.place) or named.run_dir):
         with suppress(DataError):
             return open_source(SourceConfig(), str(named.place)).digest not in digests
     return False

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_object
+from rlhf_cli.common.presence import entries, exists, is_dir
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.runs.comparison import Command, RunComparison, compare, require_resumable
@@ -168,7 +169,7 @@ def _plan_in_place[CommandT: Command](start: StartPlan[CommandT], upcoming: Upco
 
 def _early_checkpoint(run: StoredRun) -> Path | None:
     """Return a finished run's newest checkpoint if it is not of the last step, as when it stays for another run."""
-    paths = [*(run.path / CHECKPOINTS).glob("step_*"), *unnamed_checkpoints(run.path)]
+    paths = [*entries(run.path / CHECKPOINTS, "step_*"), *unnamed_checkpoints(run.path)]
     if not (run.is_complete and paths):
         return None
     newest = max(paths, key=lambda path: path.name.removeprefix(PARTIAL_PREFIX))
@@ -229,7 +230,7 @@ def _judged_reasons(found: RunComparison, run: StoredRun) -> list[str]:
 
 def _unused_sibling(run_dir: Path) -> Path:
     siblings = (Path(f"{run_dir}_{number}") for number in count(2))
-    return next(path for path in siblings if not path.exists())
+    return next(path for path in siblings if not exists(path))
 
 
 def _notes(found: RunComparison, run: StoredRun) -> list[str]:
@@ -295,10 +296,10 @@ def _if_matching[CommandT: Command](
 
 
 def _require_usable(run: StoredRun, resume: str) -> None:
-    if run.path.exists() and not run.path.is_dir():
+    if exists(run.path) and not is_dir(run.path):
         raise refusal(f"{run.path} is a file")
     if not run.has_config:
-        if foreign := sorted(path.name for path in run.path.glob("[!.]*") if path.name not in HARMLESS):
+        if foreign := sorted(path.name for path in entries(run.path, "[!.]*") if path.name not in HARMLESS):
             raise refusal(f"{run.path} is not empty ({', '.join(foreign[:3])} ...) and holds no run; use another one")
     elif resume == "never":
         raise refusal(f"{run.path} already holds a run; set resume=auto to resume it, or use another run_dir")
@@ -332,8 +333,8 @@ def _require_movable(run_dir: Path, values: dict[str, Any]) -> None:
     for name, path in needed.items():
         if path.resolve().is_relative_to(run_dir.resolve()):
             raise refusal(f"{run_dir} cannot be set aside, because {name} is in it ({path}); use another run_dir")
-    if judgements := next(run_dir.rglob(JUDGEMENTS), None):
-        problem = f"{run_dir} cannot be set aside, because {judgements.parent} in it has judgements"
+    if judgements := entries(run_dir, f"**/{JUDGEMENTS}"):
+        problem = f"{run_dir} cannot be set aside, because {judgements[0].parent} in it has judgements"
         raise refusal(f"{problem}; move that run out of it, or use another run_dir")
     if os.path.ismount(run_dir.resolve()):
         raise refusal(f"{run_dir} cannot be set aside, because it is a mount point; use a folder in it as run_dir")

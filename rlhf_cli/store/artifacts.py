@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import Stamps, digest_tree, read_object
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.errors import ModelError
 from rlhf_cli.options.schema import RewardSourceConfig, RlConfig
 from rlhf_cli.store.base_record import (
@@ -82,7 +83,7 @@ class Artifact(NamedTuple):
     @property
     def is_local(self) -> bool:
         """False for a hub id."""
-        return Path(self.path).is_dir()
+        return is_dir(Path(self.path))
 
     @property
     def kind(self) -> str | None:
@@ -165,7 +166,7 @@ class Artifact(NamedTuple):
             return _has_files(folder, self.base_files, ("*.safetensors",))
         with suppress(LookupError, TypeError, ValueError):
             started = datetime.fromisoformat(self.base_manifest["started"]).timestamp()
-            return max(file.stat().st_mtime for file in folder.glob("*.safetensors")) < started
+            return max(file.stat().st_mtime for file in entries(folder, "*.safetensors")) < started
         return False
 
     @property
@@ -196,9 +197,9 @@ class Artifact(NamedTuple):
     def vocabulary(self) -> dict[str, int] | None:
         """Token -> id, added ones included, from tokenizer.json; an adapter may leave that to its base."""
         path = Path(self.path) / "tokenizer.json"
-        if self.base and not path.is_file():
+        if self.base and not is_file(path):
             path = Path(self.base).expanduser() / "tokenizer.json"
-        file = read_json_object(path) if path.is_file() else {}
+        file = read_json_object(path) if is_file(path) else {}
         try:
             found = file["model"]["vocab"]
             if isinstance(found, list):  # Unigram: [token, score] in the order of their ids
@@ -214,17 +215,17 @@ def find(path: str | Path, *kinds: str) -> Artifact:
     Raises ModelError for a missing path, a corrupt or unfinished run, and a model of another kind.
     """
     local = Path(path).expanduser()
-    if local.is_file():
+    if is_file(local):
         raise ModelError(f"{path} is a file; name the directory that holds config.json and the weights")
-    if not local.is_dir():
+    if not is_dir(local):
         if is_hub_id(path):
             return Artifact(str(path), str(path))
         allowed = "a run directory, a model directory, or a hub id"
         raise ModelError(f"{path} does not exist{near(local)}; allowed: {allowed}")
     folder, manifest = output_at(local)
-    is_adapter = (folder / ADAPTER).is_file() and not any(folder.glob("model*.safetensors"))
+    is_adapter = is_file(folder / ADAPTER) and not any(entries(folder, "model*.safetensors"))
     settings_file = folder / (ADAPTER if is_adapter else CONFIG)
-    settings = read_json_object(settings_file) if settings_file.is_file() else {}
+    settings = read_json_object(settings_file) if is_file(settings_file) else {}
     model = Artifact(str(path), str(folder), manifest, settings)
     if is_adapter:
         model = _as_adapter(model)
@@ -240,7 +241,7 @@ def _check_kind(model: Artifact, kinds: tuple[str, ...]) -> None:
     if "reward" in kinds and model.head:  # a policy with a head can also score
         return
     folder = Path(model.path)
-    if kinds == ("reward",) and not model.is_adapter and (folder / "pytorch_model.bin").is_file():
+    if kinds == ("reward",) and not model.is_adapter and is_file(folder / "pytorch_model.bin"):
         check_weights(folder)  # the pickle may hold a head
     raise ModelError(_wrong_kind(model, kinds))
 
@@ -308,7 +309,7 @@ def check_base(adapter: Artifact, base: str, is_named: bool = False) -> None:
         is_named: The user has named it, which outweighs the times of files.
     """
     merge = f"rlhf merge-lora merge.adapter={adapter.named} merge.base=..."
-    if os.path.isdir(base) and not adapter.has_base(Path(base)):
+    if is_dir(base) and not adapter.has_base(Path(base)):
         wrong = f"{base} is not the model that the adapter {adapter.named} was trained on, or has changed since"
         raise ModelError(f"{wrong}; restore it, train the adapter again, or merge it into a copy of its base: {merge}")
     if not (is_named or adapter.knows_base) and _is_newer(Path(base), Path(adapter.path)):
@@ -320,7 +321,7 @@ def _is_newer(base: Path, adapter: Path) -> bool:
     """Whether a run finished the model in `base` after an adapter's weights were written."""
     with suppress(LookupError, TypeError, ValueError):
         finished = datetime.fromisoformat(read_object(base.parent / MANIFEST)["finished"]).timestamp()
-        return max(file.stat().st_mtime for file in adapter.glob("adapter_model.*")) < finished
+        return max(file.stat().st_mtime for file in entries(adapter, "adapter_model.*")) < finished
     return False
 
 
@@ -333,7 +334,7 @@ def find_model(path: str, *kinds: str, weights: bool = True) -> Artifact:
     if found.is_adapter:
         merge = f"rlhf merge-lora merge.adapter={path}"
         raise ModelError(f"{path} holds a LoRA adapter; merge it into its base first: {merge}")
-    if found.is_local and not (Path(found.path) / CONFIG).is_file():
+    if found.is_local and not is_file(Path(found.path) / CONFIG):
         raise ModelError(f"{path} is neither a run directory (manifest.json) nor a model (config.json)")
     if found.is_local:
         check_weights(Path(found.path), needed=weights)
@@ -350,10 +351,10 @@ def find_adapter(path: str, allow_pickle: bool = False) -> Artifact:
     allowed = "allowed: a run with lora=r16, or a PEFT directory"
     if not found.is_local:
         raise ModelError(f"{path} does not exist{near(folder)}; {allowed}")
-    if not (folder / ADAPTER).is_file():
+    if not is_file(folder / ADAPTER):
         missing = f"{folder / ADAPTER} is missing"
         raise ModelError(f"{path} holds no adapter ({missing}), so there is nothing to merge; {allowed}")
-    weights = [path.name for path in folder.glob("adapter_model.*")]
+    weights = [path.name for path in entries(folder, "adapter_model.*")]
     if not {"adapter_model.safetensors", "adapter_model.bin"} & {*weights}:
         raise ModelError(f"{folder} has no weights (adapter_model.safetensors)")
     if "adapter_model.safetensors" not in weights and not allow_pickle:
@@ -394,17 +395,17 @@ def find_readable(path: str, *kinds: str, weights: bool = True) -> Artifact:
         check_head_readable(found.head)
     if found.base is None:
         return find_model(path, *kinds, weights=weights)
-    if not (Path(found.path) / "adapter_model.safetensors").is_file():
+    if not is_file(Path(found.path) / "adapter_model.safetensors"):
         raise ModelError(f"{found.path} has no adapter_model.safetensors (pickled adapters are not read)")
     _check_adapter_head(Path(found.path))
     check_repeatable(Path(found.path))
-    if not found.base or not (Path(found.base).is_dir() or is_hub_id(found.base)):
+    if not found.base or not (is_dir(Path(found.base)) or is_hub_id(found.base)):
         wrong = f"{found.path} is an adapter whose base model is missing ({found.base or 'it names none'})"
         merge = f"rlhf merge-lora merge.adapter={found.path} merge.base=..."
         raise ModelError(f"{wrong}; merge it into a copy of its base first: {merge}")
     base = Path(found.base)
     # Scores and merges need the exact base, but a policy's user may edit its context length or chat template.
-    if found.kind != "policy" or not (base.is_dir() and found.has_base_weights(base)):
+    if found.kind != "policy" or not (is_dir(base) and found.has_base_weights(base)):
         check_base(found, found.base)
     elif not found.has_base(base):
         changed = f"files in {base} have changed since the adapter {found.named} was trained on it"
@@ -442,13 +443,13 @@ def is_hub_id(path: str | Path) -> bool:
 
 def missing_folder(path: str | Path) -> str:
     """Begin the error for a name that the Hub could not supply. It may be the output of a stage that has not run."""
-    hint = near(Path(path)) if Path(path).parent.is_dir() else ""
+    hint = near(Path(path)) if is_dir(Path(path).parent) else ""
     return f"the folder {path} does not exist{hint}; check the path, or first run the command that creates it"
 
 
 def near(path: Path) -> str:
     """A hint with the nearest name beside a path that does not exist."""
-    if not path.parent.is_dir():
+    if not is_dir(path.parent):
         return f" ({path.parent} does not exist either)"
     close = difflib.get_close_matches(path.name, [p.name for p in path.parent.iterdir()], n=1)
     return f" (did you mean {path.parent / close[0]}?)" if close else ""
@@ -463,19 +464,19 @@ def model_differs(before: Stamps, now: Stamps) -> bool:
 
 
 def has_tokenizer(folder: Path) -> bool:
-    return any(any(folder.glob(pattern)) for pattern in TOKENIZER_FILES)
+    return any(any(entries(folder, pattern)) for pattern in TOKENIZER_FILES)
 
 
 def check_weights(folder: Path, needed: bool = True) -> None:
     """Raise ModelError unless a directory holds one whole model in safetensors. needed: False = weights may lack."""
-    if (folder / ADAPTER).is_file():
-        if any(folder.glob("model*.safetensors")):
+    if is_file(folder / ADAPTER):
+        if any(entries(folder, "model*.safetensors")):
             raise ModelError(f"{folder} holds a model and a LoRA adapter ({ADAPTER}); move one of them elsewhere")
         base = read_json_object(folder / ADAPTER).get("base_model_name_or_path")
         raise ModelError(f"{folder} holds a LoRA adapter of {base}, not a model; run rlhf merge-lora first")
-    if not needed or any(path.name != VALUE_HEAD_FILE for path in folder.glob("*.safetensors")):
+    if not needed or any(path.name != VALUE_HEAD_FILE for path in entries(folder, "*.safetensors")):
         return
-    if pickled := sorted(path.name for pattern in PICKLED for path in folder.glob(pattern)):
+    if pickled := sorted(path.name for pattern in PICKLED for path in entries(folder, pattern)):
         wrong = f"{folder} has pickled weights only ({pickled[0]}), which can run code when they are read"
         convert = "AutoModelForCausalLM.from_pretrained(...).save_pretrained(...)"
         if pickled[0] == "pytorch_model.bin":
@@ -526,7 +527,7 @@ def is_trained_on(adapter: Artifact, model: str) -> bool:
     """Whether an adapter belongs to the very weights at `model`, a directory or hub id. The same place is enough;
     another one is compared by content, which takes a minute for 7B."""
     base, other = Path(str(adapter.base)).expanduser(), Path(model).expanduser()
-    if not (base.is_dir() and other.is_dir()):
+    if not (is_dir(base) and is_dir(other)):
         return adapter.base == model
     return base.resolve() == other.resolve() or digest_tree(other) == (adapter.base_digest or digest_tree(base))
 

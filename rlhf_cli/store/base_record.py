@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from rlhf_cli.common.files import Stamps, read_object, stamp_files, write_json
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import ModelError
 from rlhf_cli.store.layout import MANIFEST, model_files
 from rlhf_cli.store.manifest import read_json_object
@@ -47,7 +48,7 @@ def write_base_record(adapter: Path, digests: Mapping[str, str]) -> None:
 def read_base_record(adapter: Path) -> dict[str, str]:
     """Return the stored digests, or {}. Raises ModelError if the file is corrupt or of a newer release."""
     path = adapter / BASE_RECORD
-    if not path.is_file():
+    if not is_file(path):
         return {}
     advice = "; restore it, or delete it to load the adapter without checking its base"
     record = read_json_object(path, advice)

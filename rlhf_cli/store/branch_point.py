@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.store.layout import has_model, is_checkpoint
 
 BRANCH = "branch"  # in a checkpoint; see training/checkpoint_branch.py
@@ -17,4 +18,4 @@ def critic_of(parent: Path) -> Path:
 
 def is_branch_point(checkpoint: Path) -> bool:
     """Return whether a checkpoint has all that a branch reads, so that its run no longer matters."""
-    return has_model(checkpoint) and (checkpoint / BRANCH).is_dir()
+    return has_model(checkpoint) and is_dir(checkpoint / BRANCH)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.common.files import read_object
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.store.layout import CHECKPOINTS, CHECKSUMS, MODELS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import has_result, read_manifest
@@ -45,7 +46,7 @@ class Cleaner:
     def clean(self, run: Path) -> Iterator[Verdict]:
         """Yield a verdict for each folder of weights. Raises RlhfError if the run is in use or corrupt."""
         models = [run / name for name in MODELS if is_set_aside(run) and _own_files(run / name)]
-        if not (models or any(map(_own_files, run.glob(f"{CHECKPOINTS}/*")))):
+        if not (models or any(map(_own_files, entries(run, f"{CHECKPOINTS}/*")))):
             return
         with lock(run) if self._deletes else nullcontext():
             if read_manifest(run).get("status") != "complete" or not (has_result(run) or is_superseded(run)):
@@ -63,10 +64,10 @@ class Cleaner:
 
     def _checkpoint_reasons(self, run: Path) -> dict[Path, str | None]:
         """Return why each folder in checkpoints/ is kept, or None if it is not."""
-        folders = [folder for folder in sorted(run.glob(f"{CHECKPOINTS}/*")) if _own_files(folder)]
+        folders = [folder for folder in entries(run, f"{CHECKPOINTS}/*") if _own_files(folder)]
         best = [folder for folder in folders if folder.name.startswith("best_")]
         reasons = {folder: self._why_keep(folder) for folder in folders if folder not in best}
-        has_foreign_step = any(step not in folders for step in run.glob(f"{CHECKPOINTS}/step_*"))  # such as a link
+        has_foreign_step = any(step not in folders for step in entries(run, f"{CHECKPOINTS}/step_*"))  # such as a link
         if has_foreign_step or any(reasons.values()):  # a kept checkpoint may need the best weights
             return reasons
         return reasons | {folder: self._why_keep(folder) for folder in best}
@@ -79,35 +80,35 @@ class Cleaner:
 
 
 def _has_adapter(run: Path) -> bool:
-    return (run / "model" / "adapter_model.safetensors").is_file()
+    return is_file(run / "model" / "adapter_model.safetensors")
 
 
 def _own_files(folder: Path) -> list[Path]:
     """The files that rlhf wrote into a checkpoint, or the weights of a model. No link is followed."""
     names: list[str] = []
     if folder.parent.name != CHECKPOINTS:
-        names = [path.name for path in folder.glob("*") if WEIGHTS.fullmatch(path.name)]
+        names = [path.name for path in entries(folder, "*") if WEIGHTS.fullmatch(path.name)]
     elif re.fullmatch(r"best_\d{8}", folder.name):
         names = ["weights.safetensors"]
     elif re.fullmatch(r"\.tmp-step_\d{8}", folder.name):
-        names = [name for path in folder.rglob("*") if PARTIAL.fullmatch(name := str(path.relative_to(folder)))]
+        names = [name for path in entries(folder, "**/*") if PARTIAL.fullmatch(name := str(path.relative_to(folder)))]
     elif re.fullmatch(r"step_\d{8}", folder.name) and (digests := read_object(folder / "digests.json")):
         # The records go last, so that a cut deletion can be repeated.
         names = [".lock", *read_object(folder / CHECKSUMS), *digests, "digests.json"]
     paths = [folder / name for name in dict.fromkeys(names)]
-    return [path for path in paths if path.is_file() and path == path.resolve() and path.is_relative_to(folder)]
+    return [path for path in paths if is_file(path) and path == path.resolve() and path.is_relative_to(folder)]
 
 
 def _foreign_files(folder: Path) -> set[Path]:
     """Return the files that cleaning would leave in a step's folder, which would then pass for a checkpoint."""
     if not folder.name.startswith("step_"):
         return set()
-    return {path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()} - {*_own_files(folder)}
+    return {path for path in entries(folder, "**/*") if path.is_symlink() or not is_dir(path)} - {*_own_files(folder)}
 
 
 def _delete(folder: Path, files: list[Path]) -> None:
     for file in files:
         file.unlink()
-    for path in [*sorted(folder.rglob("*"), reverse=True), folder]:
+    for path in [*sorted(entries(folder, "**/*"), reverse=True), folder]:
         with suppress(OSError):  # it is not an empty directory
             path.rmdir()

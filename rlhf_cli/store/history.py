@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import is_private_file, write_text
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.store.layout import RUN_CONFIG
 from rlhf_cli.store.manifest import entries, read_manifest
 
@@ -53,7 +54,7 @@ def _when(entry: Mapping[str, Any]) -> str:
 def note_history(run_dir: Path) -> None:
     """Put a run's history at the top of its config.yaml, which is often handed on alone."""
     path = run_dir / RUN_CONFIG
-    if not path.is_file():
+    if not is_file(path):
         return
     comments = [f"{COMMENT}{' '.join(change.text.split())}\n" for change in history_of(read_manifest(run_dir))]
     stored = path.read_text(encoding="utf-8").splitlines(keepends=True)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import huggingface_hub as hub  # its functions load on first use
 
 from rlhf_cli.common.files import CARD, read_object
+from rlhf_cli.common.presence import entries, is_file
 from rlhf_cli.store import file_names
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.stored_heads import VALUE_HEAD_FILE
@@ -67,11 +68,11 @@ def fetch_model(model: HubModel) -> Path:
 def missing_parts(model: HubModel) -> list[str]:
     """Name what the cache lacks to load a model. Raises FileNotFoundError if it has nothing of it."""
     folder = _cached(model, [])
-    files = [CONFIG, *([WEIGHTS] if (folder / WEIGHTS).is_file() else _shards(folder) or [WEIGHTS])]
-    missing = [name for name in files if model.needs_weights and not (folder / name).is_file()]
+    files = [CONFIG, *([WEIGHTS] if is_file(folder / WEIGHTS) else _shards(folder) or [WEIGHTS])]
+    missing = [name for name in files if model.needs_weights and not is_file(folder / name)]
     if not model.needs_tokenizer:
         return missing
-    if not any(path.is_file() for pattern in VOCABULARIES for path in folder.glob(pattern)):
+    if not any(is_file(path) for pattern in VOCABULARIES for path in entries(folder, pattern)):
         return [*missing, file_names.TOKENIZER_JSON]
     for name in TOKENIZER_SETTINGS:
         try:

@@ -9,13 +9,14 @@ from pathlib import Path
 
 from rlhf_cli.common.files import digest_file, read_object, write_json, write_text
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import exists, is_file
 from rlhf_cli.store.layout import ALL_RESPONSES, ANNOTATION, JUDGEMENTS
 
 DIGESTS = ".results.json"  # of the result files and of their judgements; absent up to release 0.9.0
 
 
 def has_judgements(run_dir: Path) -> bool:
-    return (run_dir / JUDGEMENTS).is_file()
+    return is_file(run_dir / JUDGEMENTS)
 
 
 def have_judgements_changed(run_dir: Path) -> bool:
@@ -26,7 +27,7 @@ def have_judgements_changed(run_dir: Path) -> bool:
 
 def has_stale_results(run_dir: Path) -> bool:
     """Return whether the judgements have changed, or their results are those of an earlier release."""
-    is_recorded = all((run_dir / name).is_file() for name in (DIGESTS, ALL_RESPONSES))
+    is_recorded = all(is_file(run_dir / name) for name in (DIGESTS, ALL_RESPONSES))
     return has_judgements(run_dir) and (not is_recorded or have_judgements_changed(run_dir))
 
 
@@ -42,7 +43,7 @@ def save_results(run_dir: Path, texts: Mapping[str, str | None], judgements_dige
     for name, text in texts.items():
         path = run_dir / name
         is_from_earlier_release = name == ANNOTATION and not recorded  # its rows are today's, but not its win rates
-        if path.is_file() and not is_from_earlier_release:
+        if is_file(path) and not is_from_earlier_release:
             _keep_if_edited(path, (recorded.get(name), digests.get(name)))
         if text is None:
             path.unlink(missing_ok=True)
@@ -55,6 +56,6 @@ def _keep_if_edited(path: Path, own_digests: tuple[str | None, ...]) -> None:
     if digest_file(path) in own_digests:
         return
     names = (path.with_stem(f"{path.stem}.edited_{number}") for number in count(1))
-    kept = path.rename(next(name for name in names if not name.exists()))
+    kept = path.rename(next(name for name in names if not exists(name)))
     problem = f"{path} differs from what the judgements give, so it is written again; your version is now {kept}"
     notify("stale_file", f"{problem}. Make corrections in {JUDGEMENTS}")

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import digest_tree, read_yaml
+from rlhf_cli.common.presence import entries
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.store.layout import LAST_MODEL, MANIFEST, is_checkpoint, is_run
 from rlhf_cli.store.manifest import describe_failure, has_result, missing_result, read_manifest
@@ -67,7 +68,7 @@ def _describe_unfinished(run_dir: Path, manifest: Manifest) -> str:
     stage = manifest.get("stage", "?")
     status = manifest.get("status") or "not started"
     advice = "run its command again to finish it"
-    if newest := max(run_dir.glob("checkpoints/step_*"), default=None):
+    if newest := max(entries(run_dir, "checkpoints/step_*"), default=None):
         advice += f", or name its newest checkpoint: {newest}"
     if earlier := next(filter(has_result, set_aside_versions(run_dir)), None):
         advice += f". Its last finished result is {earlier}"

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Unpack, cast
 
+from rlhf_cli.common import presence
 from rlhf_cli.common.files import read_object, stamp_files, write_json
 from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import ModelError
@@ -118,21 +119,21 @@ def missing_result(run_dir: Path, manifest: Mapping[str, Any]) -> Path | None:
     if not has_finished(manifest) or not output:
         return None
     path: Path = run_dir / output.get("path", "")
-    if not (path.is_file() or any(path.glob("*"))):
+    if not (presence.is_file(path) or any(presence.entries(path, "*"))):
         return path
     weights = [name for name in manifest.get("output_files") or {} if name.endswith(".safetensors")]
     # Early releases did not list their weights. A dry run's stand-in has neither weights nor a time.
     if not weights and output.get("format") in ("hf", "peft") and manifest.get("finished"):
         weights = ["*.safetensors"]
-    lost = next((path / name for name in weights if not any(map(Path.is_file, path.glob(name)))), None)
+    lost = next((path / name for name in weights if not any(map(presence.is_file, presence.entries(path, name)))), None)
     return lost if lost and not _has_all_shards(path) else None
 
 
 def _has_all_shards(folder: Path) -> bool:
     """Return whether a folder has a complete model, which the user may have saved again under other names."""
     shards = (read_object(folder / "model.safetensors.index.json").get("weight_map") or {}).values()
-    has_shards = bool(shards) and all((folder / name).is_file() for name in set(shards))
-    return has_shards or (folder / "model.safetensors").is_file()
+    has_shards = bool(shards) and all(presence.is_file(folder / name) for name in set(shards))
+    return has_shards or presence.is_file(folder / "model.safetensors")
 
 
 def has_result(run_dir: Path) -> bool:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from rlhf_cli.common.files import read_object, read_rows
 from rlhf_cli.common.notices import has_collapsed
+from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint, is_run
@@ -55,7 +56,7 @@ def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
     notes = []
     for policy in policies:
         folder = Path(os.path.expanduser(policy))
-        is_sweep = any(os.path.isfile(folder / name) for name in (SWEEP_TABLE, SWEEP_NAMES))
+        is_sweep = any(is_file(folder / name) for name in (SWEEP_TABLE, SWEEP_NAMES))
         if not is_sweep or is_run(folder):
             found.append(policy)
             continue
@@ -78,10 +79,10 @@ def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
 def _run_names(sweep: Path) -> list[str]:
     """The runs in a sweep's directory. An older sweep's table may lack some of them, or it has no names."""
     names = [*read_object(sweep / SWEEP_NAMES).values()]
-    if (sweep / SWEEP_TABLE).is_file():
+    if is_file(sweep / SWEEP_TABLE):
         rows, _ = read_rows(sweep / SWEEP_TABLE, lambda row: isinstance(row.get("run_dir"), str))
         names += [Path(row["run_dir"]).name for row in rows]
-    return [name for name in dict.fromkeys(map(str, names)) if (sweep / name).is_dir()]
+    return [name for name in dict.fromkeys(map(str, names)) if is_dir(sweep / name)]
 
 
 def checkpoints_of(policy: str) -> list[str] | None:
@@ -93,7 +94,7 @@ def checkpoints_of(policy: str) -> list[str] | None:
     origin = origin_of(policy)
     if origin is None or is_checkpoint(run_of(run_dir) or run_dir):
         return None
-    stored = sorted(run_dir.glob("checkpoints/step_*"))
+    stored = entries(run_dir, "checkpoints/step_*")
     return [str(Path(policy, "checkpoints", path.name)) for path in stored if origin_of(path) not in (None, origin)]
 
 

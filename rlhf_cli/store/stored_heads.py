@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import read_object
+from rlhf_cli.common.presence import is_file
 
 SCORE = "score"
 VALUE_HEAD = "v_head.summary"
@@ -137,7 +138,7 @@ def _identify_head(
 def value_head_file(folder: Path, is_adapter: bool = False) -> Path | None:
     """A value head in a file of its own. Beside an adapter, TRL saves it under the name of a full model's weights."""
     for name in (VALUE_HEAD_FILE, "value_head.bin"):
-        if (folder / name).is_file():
+        if is_file(folder / name):
             return folder / name
     weights = folder / "pytorch_model.bin"
     return weights if is_adapter and _holds_only_value_head(weights) else None
@@ -166,7 +167,7 @@ def stored_moments(settings: dict[str, Any]) -> dict[str, float]:
 def stored_tensors(folder: Path, is_adapter: bool = False) -> dict[str, StoredTensor]:
     """The tensors of a model, or those of an adapter without PEFT's prefix. Loading reports files that are corrupt."""
     files = [folder / ("adapter_model.safetensors" if is_adapter else "model.safetensors")]
-    if not is_adapter and not files[0].is_file():
+    if not is_adapter and not is_file(files[0]):
         index = read_object(folder / "model.safetensors.index.json").get("weight_map")
         names = {Path(str(name)).name for name in index.values()} if isinstance(index, dict) else set()
         files = [folder / name for name in sorted(names)]
@@ -189,7 +190,7 @@ def read_header(file: Path) -> dict[str, StoredTensor]:
 def conversion_code(file: Path) -> str:
     """Python code that converts a pickle to safetensors, and keeps a head that transformers would drop."""
     target = file.with_name(VALUE_HEAD_FILE if file.stem == "value_head" else "model.safetensors")
-    if (file.parent / "adapter_config.json").is_file():
+    if is_file(file.parent / "adapter_config.json"):
         target = file.with_name(VALUE_HEAD_FILE)
     tensors = f"{{k: v.clone() for k, v in torch.load({str(file)!r}, 'cpu', weights_only=True).items()}}"
     return f"safetensors.torch.save_file({tensors}, {str(target)!r})"

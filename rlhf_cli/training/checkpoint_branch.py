@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import copy_file, directory_aside, write_json
+from rlhf_cli.common.presence import is_dir, is_file
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale, set_score_scale, with_scaled_head
@@ -44,13 +45,13 @@ def write_branch_point(ranks: Ranks, directory: str, config_path: str) -> None:
         checkpoint_model.write_model(ranks, directory, config_path)
     state = checkpoint_model.loop_state(path)["loop"]
     for name in (RUN_CONFIG, CHOICES):  # the first branch has been composed from these, and later ones from the copies
-        if (run_dir / name).is_file():
+        if is_file(run_dir / name):
             copy_file(run_dir / name, path / name)
     # The manifest has the digests of the newest code only, so it cannot tell a branch what made older scores.
     has_later_edits = len(read_manifest(run_dir)["code_changes"]) > state.get("num_code_changes", 0)
     with directory_aside(path / BRANCH) as folder:
         write_json(folder / BRANCH_STATE, {"loop": state, "has_later_edits": has_later_edits})
-        if (path / CRITIC).is_dir():
+        if is_dir(path / CRITIC):
             _write_critic(ranks, path, config_path, state, folder / CRITIC)
 
 

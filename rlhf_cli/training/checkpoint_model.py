@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from rlhf_cli.common.files import copy_file, digest_tree, read_yaml, write_json
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.notices import Notice, failure
+from rlhf_cli.common.presence import is_dir, is_file
 from rlhf_cli.data.prepare.conversations import with_conversations_read
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.distributed import checkpoint, zero_state
@@ -86,7 +87,7 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
             bundle = load_policy_bundle(config, run, expects_images=read_images)
             model = _build_policy(config, bundle, run, path)
         else:
-            if config.model.tokenizer.train != "none" and not (run_dir / "tokenizer").is_dir():
+            if config.model.tokenizer.train != "none" and not is_dir(run_dir / "tokenizer"):
                 raise ModelError(f"its tokenizer {run_dir / 'tokenizer'} is missing; restore it")
             bundle = load_tokenizer_bundle(config, run_dir, run, read_images)
             model = build_model(config, bundle, None, tuple(manifest.get("labels") or ()) or None, run, path)
@@ -95,13 +96,13 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
     writer = ModelWriter(bundle, base if config.lora.enabled else None, is_reward_model=is_reward_model)
     # The mean and std of a reward model's scores are known only for the steps at which it was evaluated.
     reward = _reward_in(run_dir / "evaluation" / f"{path.name}.json") if is_reward_model else None
-    weights = trained_weights(path / (POLICY if (path / POLICY).is_dir() else OPTIMIZER), model, config)
+    weights = trained_weights(path / (POLICY if is_dir(path / POLICY) else OPTIMIZER), model, config)
     writer.with_base_digests(ranks).write(path / MODEL, weights, model, reward)
     if problem := failure():
         raise ModelError(problem)
 
     for name in ("config.yaml", TRAINED_ROWS):  # for the model cards and the leakage check of later runs
-        if (run_dir / name).is_file():
+        if is_file(run_dir / name):
             copy_file(run_dir / name, path / name)
     step = state["loop"].get("iteration", state["step"])
     manifest |= {
@@ -179,7 +180,7 @@ def _checked_base(config: Any, manifest: Manifest) -> str | None:
     base = find_start(config.model.path, config.model.revision, "policy", "reward").path
     has_frozen = config.lora.enabled or config.model.trainable.mode != "all"
     stored = manifest.get("base_digest")
-    if has_frozen and stored and Path(base).is_dir() and digest_tree(Path(base)) != stored:
+    if has_frozen and stored and is_dir(Path(base)) and digest_tree(Path(base)) != stored:
         raise ModelError(f"its base {base} has changed since it was trained; restore it")
     return base
 
@@ -203,7 +204,7 @@ def trained_weights(part: Path, model: nn.Module, config: Any) -> dict[str, Tens
     stored = json.loads((part / zero_state.INDEX).read_text(encoding="utf-8"))["parameters"]
     files = {name: entry["file"] for name, entry in stored.items()}
     kind = zero_state.MASTER
-    if part.name == POLICY and part.with_name(AVERAGE).is_dir():
+    if part.name == POLICY and is_dir(part.with_name(AVERAGE)):
         part = part.with_name(AVERAGE)
         files = json.loads((part / zero_state.INDEX).read_text(encoding="utf-8"))
         kind = zero_state.AVERAGE

@@ -21,6 +21,7 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from rlhf_cli.common.files import check_space, digest_tree
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import entries, is_dir
 from rlhf_cli.data.render.saved_template import saved_template
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.trained_format import TRAINED_ON
@@ -152,7 +153,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
             check=verify,
             processor=Processor(find(str(inputs.adapter)), None, ReadModelConfig()),
         )
-    metrics["shards"] = float(sum(path.name != VALUE_HEAD_FILE for path in (run_dir / "model").glob("*.safetensors")))
+    metrics["shards"] = float(sum(path.name != VALUE_HEAD_FILE for path in entries(run_dir / "model", "*.safetensors")))
     return MergeResult(metrics, verification, merged.dtype, is_reward_model, is_finer)
 
 
@@ -242,7 +243,7 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
 def _trained_base_name(adapter: Artifact) -> str:
     """Name the model that an adapter was trained on, by its run if it belongs to one."""
     name = str(adapter.base)
-    if name and Path(name).is_dir():
+    if name and is_dir(Path(name)):
         return str(run_of(Path(name)) or name)
     return name
 
@@ -273,7 +274,7 @@ def _load_result_tokenizer(
 
 
 def _has_tokenizer(model: Artifact) -> bool:
-    return any(Path(model.path).glob("tokenizer*"))
+    return any(entries(Path(model.path), "tokenizer*"))
 
 
 def check_vocabulary(tokenizer: PreTrainedTokenizerBase, base: str, config: MergeConfig) -> None:
@@ -485,7 +486,7 @@ def compare(expected: Tensor, found: Tensor, precision: torch.dtype) -> dict[str
 
 def parent_entry(role: str, path: Path, digest: str | None) -> dict[str, str | None]:
     """The manifest's entry for what the model is made of: a run, a directory, or a hub id."""
-    run_dir = run_of(path) if path.is_dir() else None
+    run_dir = run_of(path) if is_dir(path) else None
     if run_dir:
         return {"role": role, "run_dir": str(run_dir.resolve()), "digest": digest}
-    return {"role": role, "path": str(path.resolve() if path.is_dir() else path), "digest": digest}
+    return {"role": role, "path": str(path.resolve() if is_dir(path) else path), "digest": digest}

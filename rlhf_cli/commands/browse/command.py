@@ -18,6 +18,7 @@ from rlhf_cli.commands.browse.server import Server
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING
 from rlhf_cli.commands.report.runs import find_runs, read_runs
 from rlhf_cli.common.messages import tell
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import EXIT_DONE, ConfigError, DataError, Problem, message
 from rlhf_cli.reporting.serving import read_keys
@@ -72,7 +73,7 @@ def _read_arguments(words: list[str]) -> tuple[Path, int | None]:
             raise ConfigError(Problem("port", f"got {text!r}; allowed: a whole number from 0 to 65535"))
         port = int(text)
     run_dir = Path(places[0]).expanduser()
-    if not run_dir.is_dir():
+    if not is_dir(run_dir):
         raise DataError(f"{run_dir}: no such directory; {USAGE}")
     return run_dir, port
 

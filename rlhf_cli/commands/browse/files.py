@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING
 from rlhf_cli.commands.report.stored_responses import RESPONSES
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.reporting.analysis.stored import evaluation_files, step_files, training_files
 
 Unit = Literal["iteration", "step", ""]
@@ -28,6 +29,6 @@ def response_files(run_dir: Path) -> ResponseFiles:
     """A directory without any is taken for an RL run that has yet to store some."""
     if steps := step_files(run_dir):
         return ResponseFiles("step", {TRAINING: steps})
-    if (run_dir / RESPONSES).is_file():
+    if is_file(run_dir / RESPONSES):
         return ResponseFiles("", {TRAINING: {0: run_dir / RESPONSES}})
     return ResponseFiles("iteration", {TRAINING: training_files(run_dir), HELD_OUT: evaluation_files(run_dir)})

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 
 from rlhf_cli.commands.chain.check import Link
 from rlhf_cli.common.files import read_object, write_json
+from rlhf_cli.common.presence import entries
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.request import owners_in
@@ -55,7 +56,7 @@ def _first_model(link: Link, earlier: Sequence[Link]) -> Path | None:
 
 def _copy_vocabulary(model: Path, trial: Path) -> None:
     for pattern in (CONFIG, *TOKENIZER_FILES):
-        for file in model.glob(pattern):
+        for file in entries(model, pattern):
             if file.name in (CONFIG, TOKENIZER_CONFIG):  # the converter would run the code in auto_map without asking
                 settings = read_object(file)
                 settings.pop("auto_map", None)

@@ -18,6 +18,7 @@ from rlhf_cli.commands.chain.forecast import StagePlan, show_forecast
 from rlhf_cli.commands.chain.stand_ins import write_stand_in
 from rlhf_cli.common import notices
 from rlhf_cli.common.messages import tell, tell_error
+from rlhf_cli.common.presence import exists
 from rlhf_cli.common.stage_prefix import naming_stages, with_stage
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.ignored import request_warnings
@@ -131,7 +132,7 @@ def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
             if named.is_derived or stand_in.name not in link.awaited or not is_within(named.path, [run_dir]):
                 continue
             path = stand_in / named.place.resolve().relative_to(run_dir.resolve())
-            if named.kind == "data" or not path.exists():
+            if named.kind == "data" or not exists(path):
                 tell(f"its options and files are checked; the rest needs {named.path}")
                 return None
             if not stand_in.is_symlink():  # which leads to a finished run that will be restored

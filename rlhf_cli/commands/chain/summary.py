@@ -14,6 +14,7 @@ from rlhf_cli.commands.chain.table import NONE, count_cell, print_summary, time_
 from rlhf_cli.commands.report.results import key_metric
 from rlhf_cli.commands.report.runs import RunRecord, read_run
 from rlhf_cli.common.notices import Notice, affecting_result, stored_notices
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.layers import listed_stages
 from rlhf_cli.config.request import read_request
@@ -101,7 +102,7 @@ def _stopped_lines(stage: _Stage, command: str) -> Iterator[str]:
     reason = stage.run.failure if stage.run else stage.attempt.error
     cause = f": {textwrap.shorten(reason, ERROR_CHARS, placeholder=' ...')}" if reason else "; see the error above."
     yield f"The chain has stopped, because {stage.name} failed{cause}"
-    if stage.run and (log := rank_log(stage.run.path, 0)).is_file():
+    if stage.run and is_file(log := rank_log(stage.run.path, 0)):
         yield f"details: {log}"
     if stage.run and stage.run.manifest.get("failure"):
         option = f"stages.{stage.name}.resume"

@@ -27,6 +27,7 @@ from rlhf_cli.commands.download.transfer import (
 )
 from rlhf_cli.common.files import digest_file, directory_aside, write_json
 from rlhf_cli.common.messages import tell
+from rlhf_cli.common.presence import entries, exists, is_file
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import ConfigError, require_local
 
@@ -169,7 +170,7 @@ def _wanted(names: list[str], catalogue: dict[str, DataSet]) -> list[DataSet]:
 def _print_list(catalogue: dict[str, DataSet], root: Path) -> None:
     width = max(map(len, catalogue), default=0)
     for entry in catalogue.values():
-        there = "there" if (root / entry.name / RECEIPT).exists() else "     "
+        there = "there" if exists(root / entry.name / RECEIPT) else "     "
         sizes = f"{entry.download_mb:>4g} MB, {entry.disk_mb:>4g} on disk"
         indent = " " * (width + 9)
         gap = f"\n{indent}" if sys.stdout.isatty() else "  "
@@ -218,7 +219,7 @@ def _is_whole(entry: DataSet, target: Path) -> bool:
 
     Raises DownloadError where something else is in its place: what is not ours is never replaced.
     """
-    if not target.exists():
+    if not exists(target):
         return False
     try:
         receipt = json.loads((target / RECEIPT).read_text(encoding="utf-8"))
@@ -229,7 +230,7 @@ def _is_whole(entry: DataSet, target: Path) -> bool:
         raise DownloadError(
             f"{target} exists, but was not downloaded by rlhf; move it, or choose another directory with --to"
         ) from error
-    files = {str(file.relative_to(target)) for file in target.rglob("*") if file.is_file()} - {RECEIPT}
+    files = {str(file.relative_to(target)) for file in entries(target, "**/*") if is_file(file)} - {RECEIPT}
     changed = [name for name, sha256 in made.items() if name not in files or digest_file(target / name) != sha256]
     current = {original.name: original.sha256 or sources.get(original.name) for original in entry.originals}
     if not changed and sources == current and converter == [entry.converter, entry.version]:
@@ -245,7 +246,7 @@ def _is_whole(entry: DataSet, target: Path) -> bool:
 def _check_space(entry: DataSet, root: Path) -> None:
     """Before the first byte: what is still missing of the estimate must be free."""
     stored = [root / STORE / f"{o.name}{ending}" for o in entry.originals for ending in ("", ".part")]
-    missing = entry.disk_mb * 1e6 - sum(path.stat().st_size for path in stored if path.exists())
+    missing = entry.disk_mb * 1e6 - sum(path.stat().st_size for path in stored if exists(path))
     free = shutil.disk_usage(root).free
     if free < missing:
         raise DownloadError(

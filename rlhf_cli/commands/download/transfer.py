@@ -17,6 +17,7 @@ from rich.progress import DownloadColumn, Progress
 
 from rlhf_cli.common.files import digest_file
 from rlhf_cli.common.messages import tell
+from rlhf_cli.common.presence import exists
 
 SILENCE_SECONDS = 30  # a connection that says nothing for so long counts as cut
 LONGEST_PAUSE_SECONDS = 60
@@ -72,14 +73,14 @@ def fetch(original: Original, address: str, store: Path, patience: Patience) -> 
     final = store / original.name
     part, record = final.with_name(final.name + ".part"), final.with_name(final.name + ".sha256")
     with locked(final.with_name(final.name + ".lock")):
-        expected = original.sha256 or (record.read_text(encoding="utf-8").split()[0] if record.exists() else None)
-        if final.exists():
+        expected = original.sha256 or (record.read_text(encoding="utf-8").split()[0] if exists(record) else None)
+        if exists(final):
             found = digest_file(final)
             if expected in (found, None):
                 return Fetched(final, found)
             tell(f"  {original.name} is corrupt; downloading it again")
             final.unlink()
-        resumed = part.exists()
+        resumed = exists(part)
         _receive_all(original, address, part, patience)
         found = digest_file(part)
         if resumed and expected not in (found, None):  # the beginning may be to blame; give the whole file one chance
@@ -196,4 +197,4 @@ def _receive(original: Original, address: str, part: Path) -> None:
 
 
 def _size(path: Path) -> int:
-    return path.stat().st_size if path.exists() else 0
+    return path.stat().st_size if exists(path) else 0

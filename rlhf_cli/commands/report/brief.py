@@ -8,6 +8,7 @@ from pathlib import Path
 
 from rlhf_cli.commands.report.runs import RunRecord, attempt, has_step, read_settings
 from rlhf_cli.common.lines import rows_from_end, scan_lines
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.options.schema.stages.info import EVAL_REWARD, REWARD
 from rlhf_cli.reporting.plots import Row, as_number
 from rlhf_cli.store.upgrade import upgrade_metrics
@@ -17,7 +18,7 @@ def read_briefly(path: Path, name: str) -> RunRecord:
     """Read only what `key_metric` needs. Never raises for what lies in the directory."""
     run = read_settings(path, name)
     file = path / "metrics.jsonl"
-    return replace(run, lines=attempt(lambda: _both_ends(run, file), [], file, run.problems)) if file.is_file() else run
+    return replace(run, lines=attempt(lambda: _both_ends(run, file), [], file, run.problems)) if is_file(file) else run
 
 
 def _both_ends(run: RunRecord, file: Path) -> list[Row]:

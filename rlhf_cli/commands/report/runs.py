@@ -16,6 +16,7 @@ from rlhf_cli.commands.report.images import row_images
 from rlhf_cli.commands.report.stored_responses import RESPONSES, ResponseIndex, Responses, by_prompt
 from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, Notice, has_collapsed, stored_notices
+from rlhf_cli.common.presence import is_dir, is_file
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.kept_images import IMAGES
 from rlhf_cli.distributed.process import FailureReport, read_failures
@@ -155,18 +156,18 @@ class RunRecord(RunMetrics):
     @property
     def delivers_average(self) -> bool:
         """Whether model/ is the moving average of ppo.ema, which is not evaluated."""
-        is_elsewhere = self.earlier_result is not None or (self.path / "averaged_policy").is_dir()
+        is_elsewhere = self.earlier_result is not None or is_dir(self.path / "averaged_policy")
         return bool(self.settings.get("ppo.ema")) and not is_elsewhere
 
     @property
     def model_folder(self) -> str:
         """The folder of the weights that were evaluated, if they were saved."""
-        return "last_policy" if self.delivers_average and (self.path / "last_policy").is_dir() else "model"
+        return "last_policy" if self.delivers_average and is_dir(self.path / "last_policy") else "model"
 
     @property
     def has_weights(self) -> bool:
         folder = self.model_folder
-        return (self.path / folder).is_dir() and (folder != "model" or self.stored.missing_result is None)
+        return is_dir(self.path / folder) and (folder != "model" or self.stored.missing_result is None)
 
     @property
     def seed(self) -> str:
@@ -258,7 +259,7 @@ def find_runs(places: Sequence[Path]) -> list[Path]:
     """
     found: list[Path] = []
     for place in places:
-        if not place.is_dir():
+        if not is_dir(place):
             raise DataError(f"{place}: no such directory; give run directories, or a directory that contains some")
         below = [path.resolve() for path in _runs_below(place, DEPTH)]
         if not below:
@@ -323,7 +324,7 @@ def read_run(path: Path, name: str) -> RunRecord:
     def content[T](file: Path, parse: Callable[[Row], T], default: T) -> T:
         """What `parse` makes of a JSON file; `default` where it is missing or damaged."""
         read = lambda: parse(_mapping(json.loads(file.read_text("utf-8"))))
-        return attempt(read, default, file, problems) if file.is_file() else default
+        return attempt(read, default, file, problems) if is_file(file) else default
 
     # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.
     files = list((evaluation_files(path) or step_files(path)).items())
@@ -446,7 +447,7 @@ def _scan(path: Path, problems: list[str], is_whole: Callable[[Row], bool], add:
             else:
                 damaged.append(number)
 
-    if path.is_file():
+    if is_file(path):
         attempt(read, None, path, problems)
     if damaged:
         what = "line is" if len(damaged) == 1 else "lines are"

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from rlhf_cli.commands.sweep.words import Combination
+from rlhf_cli.common.presence import exists, is_file
 from rlhf_cli.common.secrets import masked_word
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import ConfigError, Problem
@@ -48,7 +49,7 @@ def name_runs(stage: StageInfo, base: Path, runs: list[Combination]) -> tuple[li
 
 
 def _read_record(path: Path) -> dict[str, str]:
-    if not path.is_file():
+    if not is_file(path):
         return {}
     try:
         record = json.loads(path.read_bytes())
@@ -75,7 +76,7 @@ def _preferred_names(stage: StageInfo, base: Path, runs: list[Combination]) -> l
     uses_alias = any(canonical(stage, word) != word for run in runs for word in run.varying)
     spellings = (aliased, canonical) if uses_alias else (canonical, aliased)
     pairs = zip(*map(named, spellings), strict=True)
-    return [other if (base / other).exists() and not (base / own).exists() else own for own, other in pairs]
+    return [other if exists(base / other) and not exists(base / own) else own for own, other in pairs]
 
 
 def _directory_name(swept: list[str]) -> str:

@@ -13,6 +13,7 @@ from rlhf_cli.commands.sweep.dirs import name_runs
 from rlhf_cli.commands.sweep.results import earlier_rows
 from rlhf_cli.commands.sweep.words import Combination, combinations
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import exists
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.owners import key_of
 from rlhf_cli.config.spelling import aliased, canonical
@@ -118,7 +119,7 @@ def _directories(
     records: dict[Path, dict[str, str]] = {}
     for numbers in groups.values():
         base = bases[numbers[0]]
-        if len(numbers) == 1 and len(runs) > 1 and base != default and not (base / SWEEP_NAMES).exists():
+        if len(numbers) == 1 and len(runs) > 1 and base != default and not exists(base / SWEEP_NAMES):
             directories[numbers[0]] = base
         else:
             if is_run(base):

@@ -7,6 +7,7 @@ from typing import Any
 
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.notices import affecting_result, has_collapsed, stored_notices
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE
 from rlhf_cli.runs.stored_run import StoredRun
 
@@ -25,7 +26,7 @@ def result_row(label: str, run_dir: Path, exit_code: int) -> Row:
 
 def earlier_rows(table: Path) -> dict[Path, Row]:
     """Return the rows of the runs that still exist, as they are now, by resolved directory."""
-    stored = read_rows(table, _is_row)[0] if table.is_file() else []
+    stored = read_rows(table, _is_row)[0] if is_file(table) else []
     has_one_folder = len({Path(row["run_dir"]).parent for row in stored}) == 1  # otherwise names may repeat
     rows = {}
     for row in stored:

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 import psutil
 
+from rlhf_cli.common.presence import entries, is_file
 from rlhf_cli.data.render.builtin_templates import Template
 from rlhf_cli.data.render.clock import printed_times
 from rlhf_cli.errors import DataError
@@ -136,14 +137,14 @@ def new_entry(entry: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
     prefix, info = f"{entry.name}.tmp-{socket.gethostname()}-", dict[str, Any]()
     aside = entry.with_name(f"{prefix}{os.getpid()}")
     try:
-        for other in entry.parent.glob(f"{prefix}*"):
+        for other in entries(entry.parent, f"{prefix}*"):
             pid = other.name.removeprefix(prefix)
             # of a process that was killed, whose number may be this one's now
             if pid.isdigit() and (int(pid) == os.getpid() or not psutil.pid_exists(int(pid))):
                 shutil.rmtree(other, ignore_errors=True)
         aside.mkdir(parents=True)
         yield aside, info
-        names = sorted(str(f.relative_to(aside)) for f in aside.rglob("*") if f.is_file())
+        names = sorted(str(f.relative_to(aside)) for f in entries(aside, "**/*") if is_file(f))
         files = [[name, (aside / name).stat().st_size, _checksum(aside / name)] for name in names]
         (aside / INFO).write_text(json.dumps({"info": info, "files": files}, indent=1), encoding="utf-8")
         try:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import __version__
+from rlhf_cli.common.presence import is_dir, is_file
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
@@ -63,7 +64,7 @@ def data_changed(run_dir: Path, changed: list[str]) -> CheckpointError:
 
 def _has_skipped_files(path: Path) -> bool:
     """Whether it is a folder without a training split, whose held-out files another parser may have read too."""
-    splits = folder_splits(path, None, lambda _: None) if path.is_dir() else {}
+    splits = folder_splits(path, None, lambda _: None) if is_dir(path) else {}
     return "train" not in splits and bool(held_out_splits(splits))
 
 
@@ -73,7 +74,7 @@ def edited_files(old: Record, new: Record) -> list[str]:
     for then, now in zip(old.sources, new.sources, strict=False):
         is_same = then.get("digest") == now["digest"]
         path = Path(now["path"]).expanduser()
-        has_same_files = path.is_file() or old.parser == new.parser or (old.parser and not _has_skipped_files(path))
+        has_same_files = is_file(path) or old.parser == new.parser or (old.parser and not _has_skipped_files(path))
         if not is_same and has_same_files:
             edited.append(now["path"])
         elif is_same and then.get("images_digest") != now.get("images_digest"):

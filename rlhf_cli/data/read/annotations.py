@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from rlhf_cli.common.files import read_object
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import DataError
 from rlhf_cli.store.judgements import has_judgements, have_judgements_changed
 from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, JUDGEMENTS, REWRITTEN
@@ -17,7 +18,7 @@ PREFERENCE_FORMATS = ("paired", "ranked")  # with these, SFT asks for the prefer
 def only_rewrites(output: Path) -> Path | None:
     """Return the file of the responses that raters wrote, if a run's output has no comparison."""
     file = output.with_name(REWRITTEN)
-    return file if file.is_file() and not output.stat().st_size else None
+    return file if is_file(file) and not output.stat().st_size else None
 
 
 def rewrites_problems(paths: Sequence[str], format: str) -> Iterator[str]:
@@ -26,7 +27,7 @@ def rewrites_problems(paths: Sequence[str], format: str) -> Iterator[str]:
         return
     listed = [Path(path).expanduser().resolve() for path in paths]
     for path, run_dir in zip(paths, listed, strict=True):
-        has_both = all(file.is_file() and file.stat().st_size for file in (run_dir / REWRITTEN, run_dir / COMPARISONS))
+        has_both = all(is_file(file) and file.stat().st_size for file in (run_dir / REWRITTEN, run_dir / COMPARISONS))
         if has_both and has_judgements(run_dir) and run_dir / REWRITTEN not in listed:
             rewritten = Path(path, REWRITTEN)
             preferred = Path(path, COMPARISONS)

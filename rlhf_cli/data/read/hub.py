@@ -10,6 +10,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.presence import entries, exists, is_file
 from rlhf_cli.errors import DataError
 from rlhf_cli.store.artifacts import is_hub_id, missing_folder
 
@@ -44,7 +45,7 @@ def at_commit(path: str, commit: str | None) -> str:
 
 
 def is_saved_dataset(folder: Path) -> bool:
-    return any((folder / name).is_file() for name in SAVED_BY_DATASETS)
+    return any(is_file(folder / name) for name in SAVED_BY_DATASETS)
 
 
 def load_from_hub(dataset: HubDataset, split: str, own_cache: Path, or_only_split: bool = False) -> Any:
@@ -99,10 +100,10 @@ def _link_cached_copies(dataset: HubDataset, shared: Path, own: Path) -> None:
 
     *owner, name = dataset.name.split("/")
     folder = "___".join([*owner, camelcase_to_snakecase(name)])
-    for link in own.glob(f"{folder}/*/*/*"):
-        if link.is_symlink() and not link.exists():
+    for link in entries(own, f"{folder}/*/*/*"):
+        if link.is_symlink() and not exists(link):
             link.unlink(missing_ok=True)
-    for info in shared.glob(f"{folder}/*/*/*/dataset_info.json"):
+    for info in entries(shared, f"{folder}/*/*/*/dataset_info.json"):
         link = own / info.parent.relative_to(shared)
         link.parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError):

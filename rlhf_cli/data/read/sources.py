@@ -18,6 +18,7 @@ from typing import Any
 
 from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import exists, is_dir, is_file
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
@@ -377,25 +378,25 @@ def _locate_path(source: Source) -> None:
     path = source.path
     local = or_bundled(Path(path).expanduser())
     base, colon, part = path.rpartition(":")
-    container = Path(base).expanduser() if colon and base and not local.exists() else None
-    if local.is_file():
+    container = Path(base).expanduser() if colon and base and not exists(local) else None
+    if is_file(local):
         source.files = (local,)
     elif is_run(local):
         source.files = (_file_of_run(source, local),)
     elif hub.is_saved_dataset(local):
-        source.has_splits = (local / hub.SAVED_SPLITS).is_file() or "[" in source.split
-    elif local.is_dir():
+        source.has_splits = is_file(local / hub.SAVED_SPLITS) or "[" in source.split
+    elif is_dir(local):
         _locate_in_folder(source, local, None)
-    elif container is not None and container.is_file() and file_type(container) == ".xlsx":
+    elif container is not None and is_file(container) and file_type(container) == ".xlsx":
         source.files = (container,)
         source.sheet = part
-    elif container is not None and container.is_dir():
+    elif container is not None and is_dir(container):
         _locate_in_folder(source, container, part)
     elif any(mark in path for mark in "*?["):
         source.files = tuple(folders.matching_files(str(local)))
         if not source.files:
             raise DataError(f"there is no data file at {path}; {folders.READABLE}")
-    elif local.exists():
+    elif exists(local):
         raise DataError(f"{path} is not a regular file; the data is read more than once, so it cannot be a pipe")
     else:
         source.hub_id = _hub_id(source, local)
@@ -405,7 +406,7 @@ def _locate_path(source: Source) -> None:
 def _hub_id(source: Source, local: Path) -> hub.HubDataset:
     path = source.path
     found = hub.parse_hub_id(path)
-    meant_local = "/" in path and Path(path.split("/")[0]).expanduser().is_dir()  # spares the Hub's retries
+    meant_local = "/" in path and is_dir(Path(path.split("/")[0]).expanduser())  # spares the Hub's retries
     if found is None or meant_local or folders.is_data_file(Path(found.name)):
         raise DataError(f"{path} does not exist{near(local)}")
     # A revision belongs to a repository, so data.revision does not apply to another one in data.eval_path.
@@ -464,7 +465,7 @@ def _file_of_run(source: Source, run_dir: Path) -> Path:
     """Return the run's output, or the file that SFT reads in its place."""
     manifest = read_manifest(run_dir)
     file = run_dir / str((manifest.get("output") or {}).get("path", ""))
-    if not (file.is_file() and folders.is_data_file(file)):
+    if not (is_file(file) and folders.is_data_file(file)):
         if has_judgements(run_dir):
             advice = "run its `rlhf annotate` command until it ends, or stop that with Ctrl-C"
             raise DataError(f"{run_dir} is still collecting judgements, or has not written their results; {advice}")

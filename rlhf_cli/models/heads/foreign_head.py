@@ -19,6 +19,7 @@ from torch import Tensor
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import read_object
+from rlhf_cli.common.presence import is_dir, is_file
 from rlhf_cli.data.render.score_token import (
     TOKEN,
 )
@@ -61,7 +62,7 @@ def download_value_head(path: Path | str, revision: str | None) -> None:
     Raises:
         ModelError: The Hub did not tell whether there is one.
     """
-    if Path(path).expanduser().is_dir() or model_head(path, revision) is not None:
+    if is_dir(Path(path).expanduser()) or model_head(path, revision) is not None:
         return
     try:
         hf_hub_download(str(path), VALUE_HEAD_FILE, revision=revision)
@@ -152,7 +153,7 @@ def adapter_head_settings(adapter: Path, base: PretrainedConfig) -> dict[str, An
     head = find_head(adapter, is_adapter=True)
     if head is None:
         check_single_head(adapter, None, is_adapter=True)
-        stored = read_json_object(adapter / HEAD_CONFIG) if (adapter / HEAD_CONFIG).is_file() else {}
+        stored = read_json_object(adapter / HEAD_CONFIG) if is_file(adapter / HEAD_CONFIG) else {}
         return {name: stored[name] for name in (SCALE, TOKEN) if name in stored}
     check_head_readable(head)
     inherited = {SCALE: getattr(base, SCALE)} if head.file is None and hasattr(base, SCALE) else {}

@@ -19,6 +19,7 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import CARD_MARK, read_object
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.data.render.score_token import OWN_TEMPLATE, OWN_TOKEN, SKIPS_PAD, TOKEN, Rule, ScoreToken
 from rlhf_cli.data.render.templates import DIALOGUE, named_template
 from rlhf_cli.data.trained_format import TRAINED_ON
@@ -66,7 +67,7 @@ def find_score_token(found: Artifact, config: PretrainedConfig, tokenizer: Any, 
 def _is_copy_from_rm(found: Artifact, tokenizer: Any, pad_id: int | None) -> bool:
     """For a model that stores no rule: it has our model card, or is an adapter with a pad token of its own."""
     card = Path(found.path) / "README.md"
-    has_card = card.is_file() and CARD_MARK.encode() in card.read_bytes()
+    has_card = is_file(card) and CARD_MARK.encode() in card.read_bytes()
     return has_card or (found.is_adapter and tokenizer.pad_token_id not in (None, pad_id, tokenizer.eos_token_id))
 
 

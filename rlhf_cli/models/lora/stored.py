@@ -21,6 +21,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import decoder, head, is_wrapper, text_modules
 from rlhf_cli.models.classes import is_classifier, without_towers
@@ -52,7 +53,7 @@ def adapter_settings(folder: Path) -> Any:
 
 def adapter_shapes(folder: Path) -> dict[str, tuple[int, ...]]:
     """Shape of every tensor in an adapter's file, by PEFT's name. Raises ModelError for a corrupt file."""
-    if not (folder / WEIGHTS).is_file():
+    if not is_file(folder / WEIGHTS):
         return {name: tuple(tensor.shape) for name, tensor in _unpickle(folder, "meta").items()}
     try:
         with safe_open(folder / WEIGHTS, "pt") as file:
@@ -64,7 +65,7 @@ def adapter_shapes(folder: Path) -> dict[str, tuple[int, ...]]:
 def adapter_tensors(folder: Path) -> dict[str, Tensor]:
     """The tensors in an adapter's file, on the CPU. Raises ModelError for a corrupt file."""
     adapter_shapes(folder)
-    return load_file(folder / WEIGHTS) if (folder / WEIGHTS).is_file() else _unpickle(folder, "cpu")
+    return load_file(folder / WEIGHTS) if is_file(folder / WEIGHTS) else _unpickle(folder, "cpu")
 
 
 def is_adapter_tensor(name: str, settings: Any) -> bool:

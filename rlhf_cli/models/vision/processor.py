@@ -23,6 +23,7 @@ from transformers.models.auto.image_processing_auto import AutoImageProcessor
 from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
 from transformers.utils import is_torchvision_available
 
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.internals.of_transformers import pillow_as_torchvision_backend
 from rlhf_cli.models.load import explain_load_error, read_config
@@ -64,7 +65,7 @@ class Processor:
         self.name = found.named
         self.kwargs: Mapping[str, Any] = settings.processor_kwargs
         self._weights = found.weights(revision)
-        has_own = found.is_adapter and any((Path(found.path) / name).is_file() for name in PROCESSOR_FILES)
+        has_own = found.is_adapter and any(is_file(Path(found.path) / name) for name in PROCESSOR_FILES)
         self.adapter = Path(found.path) if has_own else None  # whose settings replace the base's
         self._settings = settings
         self._expansions: dict[tuple[int, int], str] = {}

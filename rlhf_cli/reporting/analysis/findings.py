@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema.reward import RewardSourceConfig, source_names
 from rlhf_cli.reporting.analysis import sampling
@@ -124,7 +125,7 @@ def write_findings(run_dir: Path, analyses: Sequence[Analysis]) -> None:
 def read_findings(run_dir: Path) -> list[Analysis]:
     """The stored analyses, or none. Raises OSError, or ValueError, TypeError or LookupError for a corrupt file."""
     path = run_dir / FINDINGS
-    if not path.is_file():
+    if not is_file(path):
         return []
     stored = json.loads(path.read_bytes())
     dropped = {"rule": None} if stored["version"] < 2 else {}  # these rules were not checked for safety

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.lines import scan_lines
+from rlhf_cli.common.presence import entries
 from rlhf_cli.data.kept_images import image_paths
 
 ROLLOUTS = "rollouts"  # the folder in a run directory
@@ -140,5 +141,5 @@ def _number(value: Any) -> float | None:
 
 def numbered_files(folder: Path, pattern: str) -> dict[int, Path]:
     """The entries of a folder whose names match the pattern, by the number in its first group, in order."""
-    matches = ((re.fullmatch(pattern, path.name), path) for path in folder.glob("*"))
+    matches = ((re.fullmatch(pattern, path.name), path) for path in entries(folder, "*"))
     return dict(sorted((int(match[1]), path) for match, path in matches if match))

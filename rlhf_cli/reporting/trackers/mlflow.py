@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import urlparse
 
 from rlhf_cli.common.files import write_text
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.options.schema import flatten
 from rlhf_cli.reporting.trackers.delivery import Point
 
@@ -67,7 +68,7 @@ class MlflowTracker:
 
         if named := os.environ.get("MLFLOW_RUN_ID"):
             return self._client.get_run(named)
-        stored = self._id_file.read_text(encoding="utf-8").strip() if self._id_file.is_file() else ""
+        stored = self._id_file.read_text(encoding="utf-8").strip() if is_file(self._id_file) else ""
         if not stored:
             return None
         try:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import write_text
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.reporting.trackers.delivery import Point
 
 NAME_FILE = "trackio_run.txt"  # in a run directory
@@ -18,7 +19,7 @@ class TrackioTracker:
         self._config = config
         # trackio resumes by name, and run directories in different places may have the same one.
         path = run_dir / NAME_FILE
-        stored = path.read_text(encoding="utf-8").strip() if path.is_file() else ""
+        stored = path.read_text(encoding="utf-8").strip() if is_file(path) else ""
         self._name = stored or f"{name}-{secrets.token_hex(3)}"
         write_text(path, f"{self._name}\n")
 

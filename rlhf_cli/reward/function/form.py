@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.common.files import write_json
+from rlhf_cli.common.presence import entries
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.reward.function.conventions import Convention
 
@@ -28,7 +29,7 @@ class Form(NamedTuple):
 def recorded_forms(run_dir: Path, key: str) -> set[Form]:
     """The forms in which the ranks of all starts have called a function. Raises CheckpointError."""
     forms = set()
-    for path in (run_dir / FORMS).glob(f"{key}-*.json"):
+    for path in entries(run_dir / FORMS, f"{key}-*.json"):
         try:
             stored = json.loads(path.read_bytes())
             forms.add(Form(stored["convention"], stored["messages"]))

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_object, read_rows, read_yaml
+from rlhf_cli.common.presence import entries
 from rlhf_cli.data.render.builtin_templates import KEEPS_TRANSCRIPTS, PROMPTS
 from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
 from rlhf_cli.data.render.templates import TEMPLATES, resolve_template
@@ -76,7 +77,7 @@ def _stored_format(found: Artifact, tokenizer: Any) -> Format | None:
 
 
 def _held_out_texts(run_dir: Path) -> list[str]:
-    rows = [row for file in sorted(run_dir.glob("samples/worst_*.jsonl"))[:1] for row in read_rows(file, bool)[0]]
+    rows = [row for file in entries(run_dir, "samples/worst_*.jsonl")[:1] for row in read_rows(file, bool)[0]]
     return ["".join(row.get(part, "") for part in ("prompt", "chosen", "text")) for row in rows]
 
 

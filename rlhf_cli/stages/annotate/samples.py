@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema.stages.info import CONTINUED
 from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
@@ -50,4 +51,4 @@ def _starts_from(run: StoredRun, parent: Path) -> bool:
 def _delivers_average(run: StoredRun) -> bool:
     """Return whether model/ is a moving average, which is never evaluated. Beside another result, it has a folder."""
     has_average = run.is_complete and run.has_config and run.config.get("ppo", {}).get("ema") is not None
-    return has_average and not (run.path / "averaged_policy").is_dir()
+    return has_average and not is_dir(run.path / "averaged_policy")

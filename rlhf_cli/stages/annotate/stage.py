@@ -14,6 +14,7 @@ from typing import Any
 
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.kept_images import keep_image
 from rlhf_cli.distributed.process import RankProcess, rank_log
@@ -50,7 +51,7 @@ def run(config: AnnotateConfig, run_dir: Path, process: RankProcess) -> None:
     for line in found.remarks:
         display.say(line)
     files = [run_dir / name for name in (COMPARISONS, REWRITTEN, ANNOTATION)]
-    display.say(", ".join(str(file) for file in files if file.is_file()))
+    display.say(", ".join(str(file) for file in files if is_file(file)))
     status: Status = "complete" if study.is_complete else "interrupted"
     metrics: dict[str, Any] = {name: annotation[name] for name in ("judgements", "comparisons")}
     output = {"kind": "comparisons", "task": None, "path": COMPARISONS, "format": "jsonl"}

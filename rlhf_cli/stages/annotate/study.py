@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import sync, whole_lines, whole_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import exists, is_file
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import IMAGES, image_paths, with_paths, with_text
 from rlhf_cli.data.parse.messages import parse_prompt
@@ -128,7 +129,7 @@ class Study:
         self.has_all_responses = bool(groups)
         self.groups = groups or self.items
         self.images = {image.digest: image for item in self.items for image in item.images}
-        if missing := [image.path for image in self.images.values() if not Path(image.path).is_file()]:
+        if missing := [image.path for image in self.images.values() if not is_file(Path(image.path))]:
             raise CheckpointError(f"{missing[0]} is missing, and an item in {ITEMS} shows it; restore it")
         # What a page that was opened before a change of items or questions must not answer.
         asked = [rows, settings.mode, self.scales, settings.seed]
@@ -144,7 +145,7 @@ class Study:
         self.ids: set[str] = set()
         self.content = hashlib.sha256()
         self._path = run_dir / JUDGEMENTS
-        if self._path.is_file():
+        if is_file(self._path):
             self._read_judgements()
 
     def _read_judgements(self) -> None:
@@ -286,7 +287,7 @@ def _keep_cut_line(path: Path, line: bytes) -> None:
 
 def _append(path: Path, line: bytes) -> None:
     """Add a line behind the last whole one, all of it or nothing, onto the disk."""
-    is_new = not path.exists()
+    is_new = not exists(path)
     try:
         with path.open("ab+", buffering=0) as file:
             end = file.seek(0, os.SEEK_END)

@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from rlhf_cli.common.files import CARD, CARD_MARK, write_text
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.stages.export.verify import Check
 
 HEADER = re.compile(r"\A---\n(.*?)^---\n", re.DOTALL | re.MULTILINE)
@@ -30,7 +31,7 @@ def write_gguf_card(
     model: Path, gguf: Path, projector: Path | None, checks: Sequence[Check], warnings: Sequence[str]
 ) -> None:
     """Write README.md next to the GGUF file, from the card in the model directory if it has one."""
-    text = (model / CARD).read_text(encoding="utf-8", errors="replace") if (model / CARD).is_file() else ""
+    text = (model / CARD).read_text(encoding="utf-8", errors="replace") if is_file(model / CARD) else ""
     metadata = _metadata(text)
     metadata["library_name"] = "gguf"
     metadata.setdefault("pipeline_tag", "text-generation")
@@ -61,7 +62,7 @@ def _metadata(card: str) -> dict[str, Any]:
 
 def _usage(gguf: Path, projector: Path | None, checks: Sequence[Check], warnings: Sequence[str]) -> str:
     commands = [f"llama-server --model {gguf.name} --jinja" + (f" --mmproj {projector.name}" if projector else "")]
-    if gguf.with_name("Modelfile").is_file():
+    if is_file(gguf.with_name("Modelfile")):
         commands += ["ollama create my-model -f Modelfile", "ollama run my-model"]
     parts = ["## Usage of the GGUF file", "\n".join(["```bash", *commands, "```"])]
     if checks:

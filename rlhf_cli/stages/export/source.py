@@ -13,6 +13,7 @@ from torch import nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.files import check_space
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import Encoder, encode_prompt, make_encoder, response_end
@@ -193,7 +194,7 @@ def write_full_model(source: Source, work: Path, display: Display, link_weights:
 def _indexed_weights(folder: Path) -> set[Path]:
     """The shards that the index names, whatever they are called."""
     index = folder / "model.safetensors.index.json"
-    names = json.loads(index.read_bytes())["weight_map"].values() if index.is_file() else ()
+    names = json.loads(index.read_bytes())["weight_map"].values() if is_file(index) else ()
     return {folder / Path(name).name for name in names}
 
 

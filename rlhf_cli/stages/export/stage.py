@@ -13,6 +13,7 @@ from typing import Any
 
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import digest_file, digest_tree, directory_aside, read_object, write_json
+from rlhf_cli.common.presence import entries, exists, is_file
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.distributed.process import RankProcess
 from rlhf_cli.errors import ConfigError, ModelError, Problem, RunFailed
@@ -76,8 +77,8 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     projector_mode = settings.projector if source.has_vision and settings.format == "gguf" else None
     record = _reusable_record(run_dir, output, digests, settings, projector_mode)
     if record is None:
-        if output.exists():
-            kept = next(path for n in count(1) if not (path := output.with_name(f"{output.name}.old{n}")).exists())
+        if exists(output):
+            kept = next(path for n in count(1) if not exists(path := output.with_name(f"{output.name}.old{n}")))
             output.rename(kept)  # it may hold the user's edits and files
             display.say(f"{output} is outdated or unchecked, so it is moved to {kept} and exported again")
         uploaded = None
@@ -275,7 +276,7 @@ def _last_upload(run_dir: Path) -> Any:
 
 
 def _files_in(output: Path) -> list[str]:
-    return [path.relative_to(output).as_posix() for path in sorted(output.rglob("*")) if path.is_file()]
+    return [path.relative_to(output).as_posix() for path in entries(output, "**/*") if is_file(path)]
 
 
 def _weight_digests(output: Path, files: list[str]) -> dict[str, str]:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rlhf_cli.common import presence
 from rlhf_cli.common.files import directory_aside, json_lines, write_json, write_rows
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
@@ -37,9 +38,9 @@ class Lines(NamedTuple):
 
 def discard_iterations_after(run_dir: Path, iteration: int) -> None:
     """Remove the responses and scores of later iterations, finished or not, so that they are generated again."""
-    for folder in (run_dir / "samples").glob("*iteration_*"):
+    for folder in presence.entries(run_dir / "samples", "*iteration_*"):
         number = folder.name.rpartition("_")[2]
-        if folder.is_dir() and number.isdecimal() and int(number) > iteration:
+        if presence.is_dir(folder) and number.isdecimal() and int(number) > iteration:
             shutil.rmtree(folder)
 
 
@@ -81,8 +82,9 @@ class ResponseStore:
         Raises CheckpointError when that was another request: other prompts, or another number of responses.
         """
         path = self.partial / "request.json"
-        finished = self.finished.is_dir()
-        if not finished and path.is_file() and any(file.stat().st_size for file in self.partial.glob("*.jsonl")):
+        finished = presence.is_dir(self.finished)
+        responses = [] if finished else presence.entries(self.partial, "*.jsonl")
+        if any(file.stat().st_size for file in responses) and presence.is_file(path):
             self._check_request(path)
             return False
         shutil.rmtree(self.partial, ignore_errors=True)
@@ -92,7 +94,7 @@ class ResponseStore:
 
     def written(self) -> dict[int, Row]:
         """Return the responses so far by their number. Of a finished iteration, these are only the held-out ones."""
-        if self.finished.is_dir():
+        if presence.is_dir(self.finished):
             return {row["sample"]: row for row in storage.complete_rows(self.finished / HELD_OUT)}
         return storage.read_responses(self.partial)
 
@@ -170,7 +172,7 @@ class ResponseStore:
     def _read_optional(self, name: str) -> Row:
         path = self.finished / name
         try:
-            return json.loads(path.read_bytes()) if path.is_file() else {}
+            return json.loads(path.read_bytes()) if presence.is_file(path) else {}
         except ValueError as error:
             raise CheckpointError(
                 f"{path} is corrupt ({error}); restore it, or remove it to resume without these metrics"

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import check_space, write_rows
+from rlhf_cli.common.presence import entries
 from rlhf_cli.data.parse.samples import CORRECT
 from rlhf_cli.data.rows import with_columns
 from rlhf_cli.data.subsets import Benchmarks, label_in
@@ -28,7 +29,7 @@ def join_parts(
     config: ScoreConfig, rewards: Rewards, run_dir: Path, parts: Path, benchmarks: Benchmarks
 ) -> tuple[AccuracyTable, PassRates]:
     """Write all parts in order as one file, which appears when it is complete. Returns the counts of its verdicts."""
-    files = sorted(parts.glob("part_*.jsonl"))
+    files = entries(parts, "part_*.jsonl")
     check_space(run_dir, sum(file.stat().st_size for file in files), OUTPUT)
     values = (_values(files, name) for name in rewards.names)
     verifiers = find_verifiers(config.reward.sources, values, config.score.threshold)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import entries
 from rlhf_cli.data.images import digest_of
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.summary import warn_of_skipped_rows
@@ -110,7 +111,7 @@ def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "
 
 def discard_outdated_parts(run: Run[ScoreConfig], sources: list[Source], parts: Path, survey: Survey) -> None:
     """Remove the stored parts that are corrupt, lack the sources' values, or have rows that now parse differently."""
-    outdated = set(parts.glob("part_*.jsonl"))
+    outdated = set(entries(parts, "part_*.jsonl"))
     numbers = {number for number in range(len(survey.starts)) if part_path(parts, number) in outdated}
     for number, part in read_parts(run.config.data, sources, survey, numbers):
         path = part_path(parts, number)
@@ -146,7 +147,7 @@ def score_parts(
     """Score this rank's parts that are not written yet. Raises StopRequested on all ranks when one is asked to stop."""
     ranks = run.ranks
     together = rewards.has_central_source  # all ranks then work on every part
-    written = broadcast_object(set(parts.glob("part_*.jsonl")))
+    written = broadcast_object(set(entries(parts, "part_*.jsonl")))
     mine = range(ranks.rank, len(survey.starts), ranks.world_size)
     scored_here = range(len(survey.starts)) if together else mine
     missing = {number for number in scored_here if part_path(parts, number) not in written}

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from rlhf_cli.common import presence
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.notices import fail_result, kept_with, notify
 from rlhf_cli.data.read.sources import open_sources
@@ -92,7 +93,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
 
     run.watch.loop_started()
     num_rows, num_texts = total(info, "kept"), total(info, "sequences")
-    done = min(len(list(parts.glob("part_*"))) * PART_BATCHES * config.reward.batch_size, num_rows)
+    done = min(len(presence.entries(parts, "part_*")) * PART_BATCHES * config.reward.batch_size, num_rows)
     progress = Progress(run, done, num_rows, "row", num_rows / (num_texts * len(config.reward.sources)))
     plan = plan_probes(config, num_rows) if config.score.probes else None
     try:

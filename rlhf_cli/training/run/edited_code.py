@@ -10,6 +10,7 @@ from typing import Any
 
 from rlhf_cli.common.files import digest_file
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import CheckpointError
@@ -23,7 +24,7 @@ def read_code(run_dir: Path) -> dict[str, bytes]:
     """Return the Python files in the manifest by real path, and copy them into the run. Rank 0 only."""
     sources = {}
     for named, files in recorded_inputs(run_dir, read_manifest(run_dir)).values():
-        if named.kind != "code" or not named.place.is_file():
+        if named.kind != "code" or not is_file(named.place):
             continue
         source = sources[os.path.realpath(named.place)] = named.place.read_bytes()
         if [sha256(source).hexdigest()] != [stamp["digest"] for stamp in files.values()]:
@@ -33,9 +34,9 @@ def read_code(run_dir: Path) -> dict[str, bytes]:
             notify("untracked_import", f"{place} loads code whose edits this run cannot notice. {advice}")
     for path, source in sources.items():
         copy = run_dir / COPY / Path(path).relative_to(os.path.commonpath([Path(file).parent for file in sources]))
-        if copy.is_file() and copy.read_bytes() != source:  # an earlier version stays
+        if is_file(copy) and copy.read_bytes() != source:  # an earlier version stays
             copy.rename(f"{copy}.{digest_file(copy)[:12]}")
-        if not copy.is_file():
+        if not is_file(copy):
             copy.parent.mkdir(parents=True, exist_ok=True)
             aside = copy.with_name(f".{copy.name}.tmp")
             aside.write_bytes(source)

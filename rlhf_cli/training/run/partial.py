@@ -12,6 +12,7 @@ from typing import Any
 
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import KEPT, kept_with, notify
+from rlhf_cli.common.presence import entries, exists, is_dir, is_file
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import broadcast_object
 from rlhf_cli.errors import ModelError
@@ -38,7 +39,7 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     root = run.run_dir / PARTS
     by_content = _without_paths(made_from, _contents(run))
     parts = root / result_key(with_variable_values(by_content, to_dict(run.config)))
-    others = [path for path in root.glob("*") if path.is_dir() and path != parts]
+    others = [path for path in entries(root, "*") if is_dir(path) and path != parts]
     if alone and others:
         notify("stale_file", "the data, a model or a grader has changed; discarding the partial results of this run")
         for other in others:
@@ -69,13 +70,13 @@ def _without_paths(value: Any, contents: dict[str, str]) -> Any:
 def input_digest(run: Run, path: str | None) -> str:
     """Digest of the file or model that a config names, with an adapter's base; "" for none, and for a Hub id."""
     place = Path(path).expanduser().resolve() if path else None
-    if place is None or not place.exists():
+    if place is None or not exists(place):
         return ""
     of_runs = {entry["run_dir"]: entry["digest"] for entry in read_manifest(run.run_dir)["parents"]}
-    digest = of_runs.get(str(place)) or (digest_file(place) if place.is_file() else digest_tree(place))
+    digest = of_runs.get(str(place)) or (digest_file(place) if is_file(place) else digest_tree(place))
     with suppress(ModelError):  # it is no model
         found = find(place)
-        if found.base and Path(found.base).is_dir():
+        if found.base and is_dir(Path(found.base)):
             digest += "".join(digest_base(found.base).values())
     return digest
 
@@ -87,7 +88,7 @@ def code_key(run: Run, option: str) -> str:
     """
     digests = code_digests(recorded_inputs(run.run_dir, read_manifest(run.run_dir)), option)
     path = run.run_dir / PARTS / FIRST_CODE
-    first = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
+    first = json.loads(path.read_text(encoding="utf-8")) if is_file(path) else {}
     if digests and option not in first:
         write_json(path, first | {option: digests})
     return json.dumps(digests) if digests and first.get(option, digests) != digests else ""
@@ -107,7 +108,7 @@ def once[T](run: Run, made_from: Any, make: Callable[[], T]) -> T:
     known = []
     if run.ranks.is_main:
         folder = open_unfinished(run, made_from, alone=False)
-        if (folder / MADE).is_file():
+        if is_file(folder / MADE):
             known = [json.loads((folder / MADE).read_text(encoding="utf-8"))]
         else:
             shutil.rmtree(folder / KEPT, ignore_errors=True)  # of an unfinished attempt

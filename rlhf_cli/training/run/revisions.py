@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
+from rlhf_cli.common.presence import exists
 from rlhf_cli.data.read.sources import with_recorded_commits
 from rlhf_cli.distributed.ranks import Ranks, broadcast_object
 from rlhf_cli.models.internals.of_transformers import commit_hash
@@ -43,7 +44,7 @@ def commit_of(model: Any, run_dir: Path) -> str | None:
 
     Branches of the hub move; a run stays with the commits that it began with, which are in its manifest. Rank 0 only.
     """
-    if model.path is None or not is_hub_id(model.path) or Path(model.path).exists():
+    if model.path is None or not is_hub_id(model.path) or exists(Path(model.path)):
         return model.revision
     commits, name = read_manifest(run_dir)["commits"], f"{model.path}@{model.revision or 'main'}"
     if name not in commits:

@@ -11,6 +11,7 @@ import numpy as np
 
 from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.kept_images import with_kept_images
@@ -174,7 +175,7 @@ class SampleWriter:
             return isinstance(row.get("prompt"), str) and isinstance(row.get("response"), str)
 
         path = self._path(step)
-        return read_rows(path, is_sample)[0] if self.prompts and path.is_file() else []
+        return read_rows(path, is_sample)[0] if self.prompts and is_file(path) else []
 
 
 def image_column(images: Images) -> dict[str, list[str]]:

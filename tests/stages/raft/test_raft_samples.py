@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import math
+import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -309,6 +311,13 @@ def test_a_last_line_that_a_kill_cut_off_counts_as_never_written(store: Response
         path.write_bytes(damaged)
         with pytest.raises(CheckpointError, match=r"\.iteration_03/written_0\.jsonl:1 is corrupt"):
             read_responses(store.partial)
+
+
+def test_a_stale_handle_does_not_delete_the_responses(store: ResponseStore) -> None:
+    stale = OSError(errno.ESTALE, "Stale file handle")
+    with mock.patch.object(os, "stat", side_effect=stale), pytest.raises(OSError, match="Stale"):
+        store.begin()
+    assert list(read_responses(store.partial)) == [0]
 
 
 def test_killed_while_the_final_files_are_written(store: ResponseStore, tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import numpy as np
 
 from rlhf_cli.common.files import read_object
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.options.schema import LearningSourceConfig, PromptDataConfig
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.versions import set_aside_versions
@@ -28,7 +29,7 @@ def record_held_out(run_dir: Path, data: LearningSourceConfig, trained: np.ndarr
     if earlier is None or not data.validation_split_percentage:
         return
     files = [earlier / TRAINED_ROWS, earlier / HELD_OUT_ROWS]
-    if not all(file.is_file() for file in files):
+    if not all(is_file(file) for file in files):
         return
     known = np.concatenate([np.load(file) for file in files])
     if np.isin(held_out, known).all() or not np.isin(trained, known).all():

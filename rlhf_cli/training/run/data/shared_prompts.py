@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
+from rlhf_cli.common.presence import entries
 from rlhf_cli.data.prepare.prompts import cached_table
 from rlhf_cli.data.prompts.mapped import MappedFile, ScratchFile
 from rlhf_cli.data.prompts.sequence import LazyPrompts
@@ -63,7 +64,8 @@ def _share(table: StoredPrompts | None, ranks: Ranks, run_dir: Path) -> StoredPr
                     copy.append_file(transfer)
                     table = StoredPrompts(copy.mapped())
         finally:
-            for path in run_dir.glob(f"{TRANSFER_PREFIX}*") if ranks.is_main else ():  # also those of a killed start
+            # Also those of a killed start.
+            for path in entries(run_dir, f"{TRANSFER_PREFIX}*") if ranks.is_main else ():
                 path.unlink()
     paths = gather_objects(table.file.path if table else Path())
     table = table or StoredPrompts(MappedFile(paths[ranks.rank - ranks.local_rank]))

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig
 
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.errors import ModelError
@@ -83,7 +84,7 @@ def build_model(
     device = run.ranks.device
     dtype = resolve_dtype(settings.dtype, device)
     model: Any
-    if checkpoint is not None and (checkpoint / WEIGHTS).is_dir():
+    if checkpoint is not None and is_dir(checkpoint / WEIGHTS):
         start = Start(str(checkpoint / WEIGHTS / "model")).resuming(checkpoint, OPTIMIZER)
         model = load_base(config, start, dtype, device, None, config.HAS_SCORE_HEAD, labels)
         _point_to_base(model.config, config)

@@ -15,6 +15,7 @@ from typing import Any
 from safetensors.torch import load_file, save_file
 
 from rlhf_cli.common.files import check_space, directory_aside
+from rlhf_cli.common.presence import entries
 from rlhf_cli.distributed import checkpoint
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.store.layout import CHECKPOINTS, unnamed_checkpoints
@@ -82,11 +83,11 @@ class KeptWeights:
             return
         root = self._run_dir / CHECKPOINTS
         needed = steps - self._held.keys()
-        for path in (*root.glob("step_*"), *unnamed_checkpoints(self._run_dir)):
+        for path in (*entries(root, "step_*"), *unnamed_checkpoints(self._run_dir)):
             with suppress(FileNotFoundError, ValueError):  # no run resumes from a corrupt checkpoint
                 needed |= kept_steps(checkpoint.saved_state(path))
         directories = {best_dir(self._run_dir, step) for step in needed}
-        for path in {*root.glob("best_*"), *root.glob(".best_*")} - directories:
+        for path in {*entries(root, "best_*"), *entries(root, ".best_*")} - directories:
             shutil.rmtree(path, ignore_errors=True)
 
     def _write(self, gather: Gather, step: int) -> None:
