@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 
 # How the libraries without an exception type of their own begin an error. cuBLAS uses "CUDA error" too.
-CUDA_ERROR = re.compile(r"CUDA (driver )?error|Triton Error|cuDNN (Frontend )?error|NCCL error.*unhandled cuda error")
+CUDA_ERROR = re.compile(r"CUDA (driver )?error|Triton Error|cuDNN (Frontend )?error|NCCL .*unhandled cuda error")
 ADVICE = "A fast path may have caused this CUDA error; to turn them all off, add fast_paths=false to the same command"
 
 

@@ -120,6 +120,16 @@ def test_a_run_restarts_after_the_allocator_fails(node, rlhf, tmp_path):
     assert_same_training(found, rlhf(None, "cpu", SFT, *words))
 
 
+def test_a_run_restarts_after_nccl_runs_out_of_memory(node, rlhf, tmp_path):
+    failure = tmp_path / "failure"
+    failure.touch()
+    gpus = node._replace(num_gpus=2, nccl_failure=failure)
+    found = rlhf(gpus, "gpu", SFT, "launch.num_processes=2", "model.compile=false")
+    assert not failure.exists()
+    assert read_manifest(found)["memory_plan"]["out_of_memory"] != []
+    assert_same_training(found, rlhf(None, "cpu", SFT))
+
+
 def test_short_passes_recompute_less_under_zero3(node, rlhf, tmp_path):
     """The GPUs are too small for the budget's activations. Only the trial's passes are that large."""
     write_model(tmp_path / "model", intermediate_size=4096)

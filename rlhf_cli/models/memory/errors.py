@@ -19,7 +19,7 @@ FAILED_ALLOCATION = re.compile(
     re.IGNORECASE,
 )
 # In this process, such an error begins with its library. Other errors may quote one from a reward's server.
-LOCAL_ERROR = re.compile(r"CUDA error|Triton Error|NCCL error|cuBLAS", re.IGNORECASE)
+LOCAL_ERROR = re.compile(r"CUDA error|Triton Error|NCCL |cuBLAS", re.IGNORECASE)
 # Here vLLM needs a larger part of the GPU, whereas after a failed allocation it needs a smaller one.
 NO_ROOM_FOR_KV_CACHE = re.compile(r"No available memory for the cache blocks|larger than the available KV cache memory")
 

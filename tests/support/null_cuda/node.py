@@ -19,6 +19,7 @@ class Node(NamedTuple):
         cpu_bytes: The memory limit of each process, which includes its GPU's tensors.
         events: A file to which each process appends, once each, the names of its CUDA operations, "graph" if it replays
             one, and "compiled" if it launches a kernel of Inductor.
+        nccl_failure: While this file exists, the next all-reduce in bf16 deletes it and runs out of memory.
     """
 
     folder: Path
@@ -29,6 +30,7 @@ class Node(NamedTuple):
     allocatable_bytes: int | None = None
     cpu_bytes: int = 6 * GIB
     events: Path = Path(os.devnull)
+    nccl_failure: Path | None = None
 
     def environment(self):
         """Return this process's variables, changed for the node."""
@@ -49,6 +51,7 @@ class Node(NamedTuple):
             "NULL_CUDA_BYTES": self.gpu_bytes,
             "NULL_CUDA_ALLOCATABLE_BYTES": self.allocatable_bytes or self.gpu_bytes,
             "NULL_CUDA_CPU_BYTES": self.cpu_bytes,
+            "NULL_CUDA_NCCL_FAILURE": self.nccl_failure or "",
             EVENTS_VARIABLE: self.events,
             # A real GPU must never load kernels that were tuned here.
             "TORCHINDUCTOR_CACHE_DIR": self.folder / "inductor",

@@ -78,6 +78,13 @@ def test_no_collective_follows_the_error(place, words, run_on_ranks, tmp_path):
         (torch.distributed.DistBackendError("NCCL error\nLast error:\nCuda failure 2 'out of memory'"), True),
         (torch.distributed.DistBackendError("NCCL error\nLast error:\nCuda failure 'out of memory'"), True),
         (torch.distributed.DistBackendError("Last error:\nFailed to CUDA calloc async 608 bytes"), True),
+        # As torch 2.16 raises it in tests/cuda/test_runs.py.
+        (
+            RuntimeError(
+                "NCCL AllReduce failed: unhandled cuda error\nNCCL Last Error: Cuda failure 2 'out of memory'"
+            ),
+            True,
+        ),
         (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"), True),
         (RuntimeError("Triton Error [CUDA]: out of memory"), True),
         (torch.distributed.DistBackendError("NCCL error\nLast error:\nCuda failure 1 'invalid argument'"), False),

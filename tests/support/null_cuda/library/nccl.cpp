@@ -18,13 +18,17 @@
 
 namespace {
 
-enum Result { SUCCESS = 0, SYSTEM_ERROR = 2, INVALID_USAGE = 5 };
+enum Result { SUCCESS = 0, CUDA_ERROR = 1, SYSTEM_ERROR = 2, INVALID_USAGE = 5 };
 enum Operator { SUM, PRODUCT, MAXIMUM, MINIMUM, MEAN };  // ncclRedOp_t
 enum Kind { ALL_REDUCE, REDUCE, REDUCE_SCATTER, BROADCAST, ALL_GATHER, ALL_TO_ALL, SPLIT };
 
 constexpr int MAX_RANKS = 64;
 constexpr size_t SLOT_BYTES = size_t(1) << 30;  // only the pages that are written take memory
 constexpr size_t DTYPE_BYTES[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2};  // by ncclDataType_t
+
+constexpr int BFLOAT16 = 9;
+
+const char* last_error = "";
 
 struct Call {
     Kind kind;
@@ -185,9 +189,15 @@ int ncclCommCount(Communicator* ranks, int* size) {
     return SUCCESS;
 }
 
+const char* ncclGetLastError(Communicator*) { return last_error; }
+
 // --- collectives
 
 int ncclAllReduce(void* source, void* target, size_t count, int dtype, Operator op, Communicator* ranks) {
+    if (dtype == BFLOAT16 && unlink(getenv("NULL_CUDA_NCCL_FAILURE")) == 0) {
+        last_error = "Cuda failure 2 'out of memory'";
+        return CUDA_ERROR;
+    }
     ranks->exchange({ALL_REDUCE, count, dtype}, source);
     REDUCE_AS[dtype](*ranks, target, 0, count, op);
     return SUCCESS;
