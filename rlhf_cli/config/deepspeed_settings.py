@@ -28,7 +28,15 @@ OPTIONS = {
 SCHEDULES = {"WarmupLR": "constant", "WarmupDecayLR": "linear", "WarmupCosineLR": "cosine"}
 COSINE_END = 1e-4  # DeepSpeed's default of cos_min_ratio
 SMALLEST_WARMUP_RATIO = 1e-9  # leaves the length to optim.min_warmup_steps, whereas 0 turns warmup off
-PASSED_THROUGH = ("steps_per_print", "wall_clock_breakdown", "memory_breakdown", "dump_state", "comms_logger", "timers")
+PASSED_THROUGH = (
+    "steps_per_print",
+    "wall_clock_breakdown",
+    "memory_breakdown",
+    "dump_state",
+    "comms_logger",
+    "timers",
+    "communication_data_type",
+)
 # Every run has these values.
 FIXED = {
     "zero_allow_untested_optimizer": True,

@@ -184,7 +184,8 @@ def make_engine(
 
     Weights are the same on every rank afterwards (rank 0's count). A model made at random should be made in full on
     every rank, without deepspeed.zero.Init: that shards modules while they are being built, before the model's own
-    initialisation reaches them. In low precision the optimizer keeps fp32 master weights and sums gradients in fp32.
+    initialisation reaches them. In low precision the optimizer keeps fp32 master weights and accumulates gradients in
+    fp32. The ranks sum them in the model's dtype, unless DeepSpeed's `communication_data_type` names another.
     Raises ModelError for fp16 where the device has none (most CPUs).
     """
     assert groups, "no parameter is trainable"

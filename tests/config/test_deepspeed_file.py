@@ -224,6 +224,15 @@ def test_a_file_named_like_the_option_gets_no_stage_prefix(tmp_path):
 
 
 @pytest.mark.distributed
+@pytest.mark.parametrize("line", ["deepspeed=ds.json", "deepspeed=zero2 deepspeed.json.communication_data_type=fp32"])
+def test_the_ranks_can_sum_gradients_in_fp32(ranks, line):
+    settings = compose({"zero_optimization": {"stage": 2}, "communication_data_type": "fp32"}, line).config.deepspeed
+    model = tiny_model().bfloat16()
+    engine = make_engine(model, param_groups(model, 0), OptimConfig(), settings, torch.bfloat16, ranks)
+    assert engine.inner.optimizer.communication_data_type == torch.float32
+
+
+@pytest.mark.distributed
 def test_automatic_sizes_follow_the_hidden_size(ranks):
     model = tiny_model()
     width = model.config.hidden_size

@@ -162,7 +162,7 @@ class DeepspeedConfig(Options):
         "train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "optimizer", "scheduler",
         "bf16", "fp16", "gradient_clipping", "managed_gradient_accumulation", "data_types", "prescale_gradients",
         "gradient_predivide_factor", "zero_allow_untested_optimizer", "zero_force_ds_cpu_optimizer", "amp",
-        "torch_autocast", "communication_data_type", "fp32_allreduce",
+        "torch_autocast", "fp32_allreduce",
     )  # fmt: skip
     # Parts of ZeRO that keep optimizer state where our checkpoints do not look, or in another form.
     UNSUPPORTED = ("zenflow", "elastic_checkpoint", "zeropp_loco_param")
