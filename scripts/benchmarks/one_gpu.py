@@ -7,6 +7,7 @@
 
 Both programs train a Qwen3 with random weights in bf16, on the same random words. rlhf plans its own memory. TRL runs
 uncompiled, in micro-batches of a fixed size, and only `trl-defaults` recomputes; compare with its fastest variant.
+`flat` variants have rows without padding, which TRL offers for SFT only, and `liger` ones have Liger's kernels.
 Its adapters are in fp32 and its full weights in bf16, while rlhf has bf16 weights with fp32 masters. Neither uses vLLM.
 
 Speed is tokens without padding per second, after the untimed first steps. In GRPO, it counts each response with its
@@ -48,9 +49,15 @@ from rlhf_cli.data.batches import epoch_order
 SUPERVISED: Variants = {
     "ours": ("ours", {}),
     "trl-sorted": ("training_trl", {"batching": "sorted"}),
-    "trl-single": ("training_trl", {"batching": "single"}),
+    "trl-sorted-liger": ("training_trl", {"batching": "sorted", "liger": True}),
     "trl-defaults": ("training_trl", {"defaults": True, "micro_batch": 8}),
 }
+FLAT: Variants = {
+    "trl-flat": ("training_trl", {"batching": "padding-free", "micro_batch": 8}),
+    "trl-flat-liger": ("training_trl", {"batching": "padding-free", "micro_batch": 8, "liger": True}),
+}
+VARIANTS = {"sft": {**SUPERVISED, **FLAT}, "rm": SUPERVISED, "grpo": grpo.VARIANTS}
+LIGER = "liger-kernel==0.8.7"
 # The scripts for a CPU fix these options. Here, rlhf chooses them.
 AUTOMATIC = dict.fromkeys(("model.dtype", "train.micro_batch_size", "generation.batch_size"))
 PLAIN_TEMPLATE = "{% for message in messages %}{{ message.content }}{% endfor %}"
@@ -120,7 +127,7 @@ def measure(workload: Workload, options: argparse.Namespace, work: Path) -> dict
     is_grpo = workload.stage == "grpo"
     with chdir(work):
         settings = prepare_grpo(job) if is_grpo else prepare_supervised(job)
-    variants = grpo.VARIANTS if is_grpo else SUPERVISED
+    variants = VARIANTS[workload.stage]
     chosen = argparse.Namespace(**vars(options))
     chosen.variants = [name for name in options.variants.split(",") if name in variants]
     env = environment(options.threads, work, gpu=True)
@@ -157,8 +164,8 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=list(WORKLOADS), default=list(WORKLOADS), help="default: all")
     parser.add_argument("--size", choices=list(SIZES), help="instead of each workload's own")
     add_numbers(parser, {"runs": 1, "threads": 8, "shorten": 1})
-    variants = {**SUPERVISED, **grpo.VARIANTS}
-    add_common(parser, variants, "ours,trl-sorted,trl-single,trl,trl-continuous", TRL)
+    variants = {**VARIANTS["sft"], **VARIANTS["grpo"]}
+    add_common(parser, variants, "ours,trl-sorted-liger,trl-flat-liger,trl,trl-continuous", f"{TRL} {LIGER}")
     options = parser.parse_args()
     if unknown := set(options.variants.split(",")) - variants.keys():
         parser.error(f"--variants: no {', '.join(unknown)}; allowed: {', '.join(variants)}")

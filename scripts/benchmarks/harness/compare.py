@@ -91,6 +91,7 @@ def environment(threads: int, work: Path, gpu: bool = False) -> dict[str, str]:
         "OMP_NUM_THREADS": str(threads),
         "TOKENIZERS_PARALLELISM": "false",
         "HF_HUB_OFFLINE": "1",
+        "USE_HUB_KERNELS": "0",  # on a GPU, transformers would fail for want of the Hub
         "HF_HOME": str(work / "hf"),
         "RLHF_CACHE": str(work / "cache"),
         "PYTHONPATH": f"{ROOT}{os.pathsep}{BENCHMARKS}",
@@ -224,7 +225,7 @@ def trl_python(options: argparse.Namespace, work: Path) -> Path:
         print(f"installing {options.trl} into {home}", file=sys.stderr, flush=True)
         run([sys.executable, "-m", "venv", home], os.environ, work)
         shared = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in ("torch", "transformers")]
-        run([python, "-m", "pip", "install", options.trl, *shared], os.environ, work)
+        run([python, "-m", "pip", "install", *options.trl.split(), *shared], os.environ, work)
     return python
 
 

@@ -112,6 +112,7 @@ def settings(job: dict[str, Any], scratch: str) -> trl.GRPOConfig:
 def main(job: dict[str, Any]) -> None:
     versions = {module.__name__: module.__version__ for module in (torch, transformers, trl)}
     probe = Probe(high_water_mib(), versions=versions)
+    torch.backends.cuda.enable_cudnn_sdp(False)  # it would plan each decoding step anew
     dataset = load_dataset("json", data_files=job["data"], split="train")
     if job.get("images"):
         dataset = dataset.cast_column("images", List(Image()))

@@ -15,6 +15,7 @@ from transformers import AutoTokenizer, TrainerCallback
 from transformers.models.llama import modeling_llama  # noqa: F401  before memory is read: the import is lazy
 from trl import DPOConfig, DPOTrainer, RewardConfig, RewardTrainer, SFTConfig, SFTTrainer
 
+from harness.peers import flat_attention
 from harness.probe import Probe, high_water_mib, job_from_argv
 
 CONFIGS = {"sft": SFTConfig, "rm": RewardConfig, "dpo": DPOConfig}
@@ -88,10 +89,14 @@ def settings(job: dict[str, Any], scratch: str) -> dict[str, Any]:
         "disable_tqdm": True,
         "use_cpu": not has_gpu,
         "seed": job["seed"],
+        "use_liger_kernel": job.get("liger", False),
         "model_init_kwargs": {"dtype": "bfloat16" if has_gpu else "float32"},
     }
     if job["stage"] == "sft":
         shared |= {"packing": job["packing"], "padding_free": job["batching"] == "padding-free"}
+    if job["batching"] == "padding-free" and has_gpu:
+        shared["model_init_kwargs"]["attn_implementation"] = flat_attention.register()
+        shared["max_length"] = None  # TRL cannot truncate such rows, and none is too long
     if job["batching"] == "rebalance":
         shared["train_sampling_strategy"] = "batch_rebalance"
     if job["precompute"]:
@@ -116,6 +121,7 @@ def adapter(job: dict[str, Any]) -> peft.LoraConfig | None:
 def main(job: dict[str, Any]) -> None:
     versions = {m.__name__: m.__version__ for m in (torch, transformers, trl)}
     probe = Probe(high_water_mib(), versions=versions)
+    torch.backends.cuda.enable_cudnn_sdp(job["defaults"])  # it plans each new length, which takes longer than it saves
     tokenizer = AutoTokenizer.from_pretrained(job["model"])
     size = step_size(job)
     with tempfile.TemporaryDirectory() as scratch:
