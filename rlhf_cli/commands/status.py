@@ -15,7 +15,6 @@ from pathlib import Path
 
 from rlhf_cli.commands.report.brief import read_briefly
 from rlhf_cli.commands.report.chain import ChainBox, Lineage
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import RunRecord, by_start, find_runs
 from rlhf_cli.common.notices import WARNING, Notice, affecting_result, notify, stored_notices
 from rlhf_cli.common.presence import is_dir
@@ -23,6 +22,7 @@ from rlhf_cli.common.wrapping import aligned, print_wrapped, terminal_width, tex
 from rlhf_cli.errors import EXIT_DONE, message
 from rlhf_cli.options.schema.stages.info import REWARD
 from rlhf_cli.reporting.tables import short_names
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.layout import REPLACED
 from rlhf_cli.store.live import LiveState
 

@@ -9,11 +9,11 @@ import torch
 from peft import PeftModel
 from torch.testing import assert_close
 
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.store.base_record import BASE_RECORD
 from rlhf_cli.store.versions import next_aside_path

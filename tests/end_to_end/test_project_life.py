@@ -14,7 +14,6 @@ import torch
 
 from rlhf_cli import cli
 from rlhf_cli.commands.report.chain import make_chain
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import read_runs
 from rlhf_cli.common.files import digest_tree, write_json, write_rows
 from rlhf_cli.common.notices import was_raised
@@ -26,6 +25,7 @@ from rlhf_cli.models.policy import open_policy
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.runs.checkpoint_models import prepare_checkpoint
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.artifacts import find, find_readable
 from rlhf_cli.store.manifest import read_manifest
 from tests.releases import RELEASES, read_json, rewind, unpack

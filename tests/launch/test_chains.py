@@ -20,7 +20,6 @@ import pytest
 from rlhf_cli import api, cli
 from rlhf_cli.commands import status
 from rlhf_cli.commands.chain.check import check_chain
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.common import files
 from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.common.messages import tell
@@ -31,6 +30,7 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import to_dict
 from rlhf_cli.options.schema.options import filled
 from rlhf_cli.runs import manifest
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest

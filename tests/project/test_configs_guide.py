@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from rlhf_cli import cli
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.common.files import read_object, read_yaml, whole_rows, write_rows
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 from tests.support.configs_guide import write_guide_files

@@ -11,9 +11,9 @@ import torch
 
 from rlhf_cli.cli import main
 from rlhf_cli.commands.report.gains import gain_charts
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.runs import find_runs, read_runs
 from rlhf_cli.runs import checkpoint_models as checkpoints
+from rlhf_cli.runs.outdated import Outdated
 from tests.support import ROOT
 from tests.support.pipeline_scripts import RECORDER, write_tool
 from tests.support.ppo_models import write_policy_run

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.ignored import request_warnings
@@ -19,6 +18,7 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.reporting.tables import comparison, in_parts
 from rlhf_cli.runs import checkpoint_models as checkpoints
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.runs.plan import OutdatedRun
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import summarise, to_rows

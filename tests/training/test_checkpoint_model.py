@@ -11,9 +11,9 @@ import torch
 from safetensors.torch import load_file
 
 from rlhf_cli import cli
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.errors import ModelError
 from rlhf_cli.runs import checkpoint_models as checkpoints
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import model_files
 from rlhf_cli.store.manifest import read_manifest, update_manifest

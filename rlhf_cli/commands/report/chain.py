@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.results import key_metric
 from rlhf_cli.commands.report.runs import RunRecord, manifest_of
 from rlhf_cli.common.notices import has_collapsed
 from rlhf_cli.reporting.plots import Row
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.locate import find_input, find_parent
 from rlhf_cli.store.manifest import entries
 

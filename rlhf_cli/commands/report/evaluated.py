@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 from rlhf_cli.commands.report.conditions import Source, content_key, content_of, reward_sources, sampling_options
 from rlhf_cli.commands.report.gains import is_undecided
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import is_positive
 from rlhf_cli.commands.report.runs import RunRecord, attempt, read_run
 from rlhf_cli.commands.report.stored_responses import Prompt
 from rlhf_cli.common.stats.means import Mean, mean_over_seeds
 from rlhf_cli.reporting.plots import Row, as_number
 from rlhf_cli.reporting.tables import JUDGE, REWARD
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.layout import CHECKPOINTS
 from rlhf_cli.store.locate import find_parent, run_of
 from rlhf_cli.store.policies import Origin, origin_of

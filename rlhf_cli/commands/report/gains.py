@@ -30,13 +30,13 @@ from rlhf_cli.commands.report.conditions import (
     without_seed,
 )
 from rlhf_cli.commands.report.legend import Legend
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import labeled_settings
 from rlhf_cli.commands.report.runs import RunRecord, attempt, read_run, read_samples
 from rlhf_cli.commands.report.stored_responses import Prompt
 from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files
 from rlhf_cli.reporting.plots import Chart, Curve, Point, Row, as_number
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.locate import find_parent
 

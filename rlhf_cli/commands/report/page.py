@@ -16,7 +16,6 @@ from rlhf_cli.commands.report.curves import chart_groups
 from rlhf_cli.commands.report.gains import gain_charts
 from rlhf_cli.commands.report.images import Thumbnails
 from rlhf_cli.commands.report.legend import Legend
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import labeled_settings, rank_settings
 from rlhf_cli.commands.report.recommendation import recommend
 from rlhf_cli.commands.report.responses import answers, compare_responses
@@ -43,6 +42,7 @@ from rlhf_cli.options.schema.reward import unique_names
 from rlhf_cli.reporting import conversation, plots
 from rlhf_cli.reporting.analysis.stored import stored_prompt
 from rlhf_cli.reporting.score_tables import judge_remarks, score_remarks
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.history import history_of
 from rlhf_cli.store.manifest import utc_now
 

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from rlhf_cli.commands.report.chain import ChainBox
 from rlhf_cli.commands.report.curves import list_names
 from rlhf_cli.commands.report.evaluated import EvaluatedGain, evaluated_gains
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import RankedGroup, Ranking, Setting, describe_differences, is_positive
 from rlhf_cli.commands.report.responses import ResponseTable, before_and_after
 from rlhf_cli.commands.report.results import key_change
@@ -21,6 +20,7 @@ from rlhf_cli.common.notices import affecting_result, stored_notices
 from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.options.schema.stages.info import CONTINUED
 from rlhf_cli.reporting.tables import with_interval
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.needed import shown
 
 WEIGHT_ROLES = ("policy", "base", "adapter", CONTINUED)  # of the parents whose weights a run starts from

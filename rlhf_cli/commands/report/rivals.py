@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 
 from rlhf_cli.commands.report.evaluated import Measure, evaluated_gains, evaluated_scores
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import RankedGroup, Ranking, Setting, comparison_limits, is_positive, paired_lead
 from rlhf_cli.commands.report.reward_names import measure_title
 from rlhf_cli.commands.report.runs import RunRecord
 from rlhf_cli.reporting.tables import with_interval
+from rlhf_cli.runs.outdated import Outdated
 
 UNLESS_LOWER = " (where lower may be better)"
 # By the conditions of each measure: the measure, and the setting with its scores in place of its gains.

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.commands.report.conditions import group_by_seed
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.ranking import describe_notices, rank_settings
 from rlhf_cli.commands.report.rivals import cross_checked
 from rlhf_cli.commands.report.runs import RunRecord, read_run
@@ -21,6 +20,7 @@ from rlhf_cli.errors import EXIT_BAD_REQUEST
 from rlhf_cli.options.schema.stages.info import KL, REWARD
 from rlhf_cli.reporting.next_commands import shows_next_commands
 from rlhf_cli.reporting.tables import Cell, Table, with_error
+from rlhf_cli.runs.outdated import Outdated
 
 SEED = re.compile(r"\bseed=\d+")
 METRICS = (

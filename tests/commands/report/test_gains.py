@@ -13,11 +13,11 @@ from PIL import Image
 
 from rlhf_cli import cli
 from rlhf_cli.commands.report.gains import gain_charts
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.commands.report.page import render
 from rlhf_cli.commands.report.runs import find_runs, read_runs
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.runs.input_files import as_entry, record_inputs
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.stages.score.summary import make_summary
 from rlhf_cli.store.manifest import update_manifest
 from tests.support.report_cases import cells, make_run

@@ -9,11 +9,11 @@ import pytest
 pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
 from rlhf_cli import cli
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.errors import CheckpointError, ConfigError, DataError
 from rlhf_cli.options.schema import SourceConfig
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.runs.plan import Step, plan_start
 from rlhf_cli.stages.annotate.server import serve
 from rlhf_cli.stages.annotate.study import Showing, Study

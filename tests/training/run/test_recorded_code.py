@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.commands.report.outdated import Outdated
 from rlhf_cli.common.files import digest_file, read_yaml, write_json
 from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.errors import CheckpointError
@@ -19,6 +18,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import PpoConfig, to_dict
 from rlhf_cli.runs import manifest
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.training.rl.responses import Questions, responses_folder
 from rlhf_cli.training.run.edited_code import read_code
