@@ -202,11 +202,19 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
         download: Whether a base on the Hub may be fetched.
 
     Raises:
-        ModelError: The base is missing, has changed since the adapter was trained, or has another vocabulary.
+        ModelError: The base is missing, has changed since the adapter was trained, or has another vocabulary;
+            or the adapter repeats layers.
     """
     with at_key("merge.adapter"):
         adapter = find_adapter(str(config.adapter), config.allow_pickle)
-    trained_revision = adapter_settings(Path(adapter.path)).revision
+    settings = adapter_settings(Path(adapter.path))
+    layers = [layer for start, end in getattr(settings, "layer_replication", None) or () for layer in range(start, end)]
+    if len(set(layers)) < len(layers):
+        raise ModelError(
+            f"{config.adapter} repeats layers of its base (layer_replication in its adapter_config.json), so it cannot"
+            " be merged or exported; use it as an adapter"
+        )
+    trained_revision = settings.revision
     trained_base = _trained_base_name(adapter)
     base_name = config.base or trained_base
     with at_key("merge.base"):

@@ -507,6 +507,11 @@ def test_fp32_decides_where_rounded_activations_exceed_the_limit(in_bf16, in_fp3
             merge(tmp_path)
 
 
+def test_an_adapter_that_repeats_layers_is_rejected(tmp_path, base):
+    save_peft(tmp_path / "adapter", read(base), layer_replication=[(0, 2), (1, 2)])
+    assert "layer_replication" in refused(tmp_path / "adapter")
+
+
 def test_a_base_from_the_hubs_cache(tmp_path: Path, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
