@@ -424,7 +424,7 @@ def explain_load_error(error: Exception, path: Path | str, what: str) -> ModelEr
             f"{missing_folder(path)}. If it is a Hub name, its {what} is not in the local cache; download it first"
             " (hf download), or unset HF_HUB_OFFLINE"
         )
-    missing = error.__cause__
+    missing = error if isinstance(error, LocalEntryNotFoundError) else error.__cause__
     refused = missing.__cause__ if isinstance(missing, LocalEntryNotFoundError) else None
     if isinstance(refused, HfHubHTTPError):  # where transformers speaks of a lost connection
         first = f"it returned {refused.response.status_code} {refused.response.reason_phrase}"

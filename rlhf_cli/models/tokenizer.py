@@ -14,7 +14,8 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedToken
 from rlhf_cli.common.presence import is_dir
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import check_depth, explain_load_error
-from rlhf_cli.store.artifacts import Artifact, has_tokenizer
+from rlhf_cli.store.artifacts import Artifact, has_tokenizer, is_hub_id
+from rlhf_cli.store.hub_models import HubModel, fetch_model
 
 PAD, EOS, UNK = "<|pad|>", "<|endoftext|>", "<unk>"
 SPECIAL_TOKENS = [PAD, EOS, UNK]
@@ -75,14 +76,16 @@ def load_tokenizer(
     if is_dir(local) and not has_tokenizer(local):
         raise empty
     try:
-        check_depth(path, revision)  # transformers looks at the model's config, too
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-            str(path), revision=revision, trust_remote_code=trust_remote_code
-        )
+        folder = str(path)
+        if is_hub_id(folder) and not local.is_dir():  # by name, transformers misses named templates when it is offline
+            folder = str(fetch_model(HubModel(folder, revision, needs_weights=False)))
+        check_depth(folder, None)  # transformers looks at the model's config, too
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(folder, trust_remote_code=trust_remote_code)
     except Exception as error:
         raise explain_load_error(error, path, "tokenizer") from error
     if len(tokenizer) == 0:
         raise empty
+    tokenizer.name_or_path = str(path)
     tokenizer.loaded_revision = revision  # a result inherits the files of this revision
     return tokenizer
 

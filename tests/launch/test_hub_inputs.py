@@ -15,7 +15,9 @@ from huggingface_hub import constants
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch import job
+from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.runs.hub_inputs import hub_inputs
+from tests.support.data_tokenizers import byte_bpe
 
 MAIN = "a" * 40
 EARLIER = "b" * 40
@@ -101,6 +103,18 @@ def write_adapter(folder):
     folder.mkdir()
     settings = {"base_model_name_or_path": "org/under", "revision": EARLIER, "task_type": "CAUSAL_LM"}
     (folder / "adapter_config.json").write_text(json.dumps(settings))
+
+
+def test_an_offline_node_reads_the_same_named_templates(go_offline, monkeypatch):
+    templates = {"default": "{{ messages }}", "tool_use": "{{ tools }}"}
+    monkeypatch.setitem(NEEDED, "tokenizer.json", json.dumps(json.loads(byte_bpe().backend_tokenizer.to_str())))
+    monkeypatch.setitem(NEEDED, "tokenizer_config.json", '{"tokenizer_class": "PreTrainedTokenizerFast"}')
+    monkeypatch.setitem(NEEDED, "additional_chat_templates/tool_use.jinja", templates["tool_use"])
+    assert main([*CHAIN, "--download"]) == 0
+    assert load_tokenizer("org/other").chat_template == templates
+    go_offline()
+    tokenizer = load_tokenizer("org/base")
+    assert (tokenizer.chat_template, tokenizer.name_or_path) == (templates, "org/base")
 
 
 def test_a_chain_fetches_what_loading_needs_and_then_passes_offline(go_offline):
