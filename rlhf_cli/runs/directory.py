@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 import shutil
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -38,8 +39,8 @@ TRIAL = ".rlhf-trial"
 
 
 def default_run_dir(stage: str, recipe: str | None) -> Path:
-    """runs/<stage>/<recipe>-<UTC time>."""
-    stamp = datetime.now(UTC).strftime("%Y%m%d-%H%M%S")
+    """runs/<stage>/<recipe>-<UTC time>-<random suffix>, which separates commands that start in the same second."""
+    stamp = f"{datetime.now(UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(3)}"
     return Path("runs") / stage / (f"{recipe}-{stamp}" if recipe else stamp)
 
 

@@ -18,6 +18,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.distributed.process import read_failures, report_failure
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job
+from rlhf_cli.launch.job import plan_for
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to_dict
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, length_options, neutral_options
@@ -95,7 +96,7 @@ def test_what_a_directory_means(
 
 
 def test_new_until_a_step_was_reached(tmp_path: Path) -> None:
-    assert default_run_dir("sft", "hh").match("runs/sft/hh-????????-??????")
+    assert default_run_dir("sft", "hh").match("runs/sft/hh-????????-??????-*")
     assert told(tmp_path / "x", VALUES) == "new"
     write_config(tmp_path, VALUES)
     assert told(tmp_path, changed(train__seed=9)).startswith("new"), "a corrected config may take its place"
@@ -277,3 +278,8 @@ def test_only_training_goes_on_with_another_limit_on_a_judges_reply(tmp_path, st
 
     said = told(begun(tmp_path, checkpoint=True, values=values(8)), values(200))
     assert ("max_tokens: was 8" not in said) == may_change
+
+
+def test_commands_that_start_in_the_same_second_get_different_directories():
+    command = compose_stage("sft", ["model.path=base", "data.path=rows.jsonl"])
+    assert len({plan_for(command).run.path for _ in range(5)}) == 5

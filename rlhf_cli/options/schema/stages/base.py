@@ -48,7 +48,9 @@ class StageConfig:
     """What every stage has."""
 
     stage: str = opt("", "the stage this config is for")
-    run_dir: str | None = opt(None, "output directory; null = runs/<stage>/<recipe>-<UTC time>", affects_result=False)
+    run_dir: str | None = opt(
+        None, "output directory; null = runs/<stage>/<recipe>-<UTC time>-<random suffix>", affects_result=False
+    )
     resume: Literal["auto", "never", "redo", "keep", "edited"] = opt(
         "auto",
         "auto: resume an unfinished run and leave a finished one as it is, unless options or inputs have changed;"
