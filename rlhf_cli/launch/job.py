@@ -207,7 +207,9 @@ def _reuse(plan: Plan, follows: bool = False) -> Outcome:
     _tell_reasons(plan)
     if plan.run.failure:
         return Outcome(_judge(plan.run.path, plan.command.config, follows), plan.run.path, is_reused=True)
-    tell(f"{plan.run.path}: finished already, nothing to do (set another {with_stage('run_dir=')} to run it again)")
+    if not plan.reasons:  # which say why it is kept as it is
+        again = f"set another {with_stage('run_dir=')} to run it again"
+        tell(f"{plan.run.path}: finished already, nothing to do ({again})")
     return Outcome(EXIT_DONE, plan.run.path, is_reused=True)
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.runs.inputs import ComparedInput
+from rlhf_cli.runs.inputs import ComparedInput, Upcoming
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.judgements import has_judgements
 from rlhf_cli.store.needed import shown
@@ -15,23 +16,32 @@ from rlhf_cli.store.versions import is_set_aside
 class Outdated:
     """Compares the inputs of each run once. All paths of runs are resolved.
 
+    Args:
+        upcoming: What earlier stages of a chain will change. They have been checked themselves.
+
     Attributes:
         unchecked: For each run whose inputs could not be compared, the reason.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, upcoming: Upcoming | None = None) -> None:
+        self._upcoming = upcoming or {}
         self.unchecked: dict[Path, str] = {}
         self._compared: dict[Path, list[ComparedInput]] = {}
 
     def reasons(self, run_dir: Path, descendants: tuple[Path, ...] = ()) -> list[str]:
         """Why a run is outdated; [] if it is not."""
+        return self.reasons_among(self.inputs(run_dir), (*descendants, run_dir))
+
+    def reasons_among(self, inputs: Iterable[ComparedInput], visited: tuple[Path, ...]) -> list[str]:
+        """Why these inputs outdate a run. `visited` has that run and those that it was reached from."""
         found = []
-        visited = (*descendants, run_dir)
-        for named, state in self.inputs(run_dir):
+        for named, state in inputs:
             parent = named.run_dir
-            if state == "changed":
+            if state in ("changed", "upcoming"):
                 found.append(f"{named.option}: {shown(named.place)} has changed")
-            elif parent and parent not in visited and not _is_final(parent) and self.reasons(parent, visited):
+            elif parent in visited or parent in self._upcoming:
+                continue
+            elif parent and not _is_final(parent) and self.reasons(parent, visited):
                 found.append(f"{named.option}: {shown(parent)} is outdated")
         return found
 
@@ -44,7 +54,7 @@ class Outdated:
         if run_dir not in self._compared:
             self._compared[run_dir] = []
             try:
-                self._compared[run_dir] = StoredRun.open(run_dir).intact().input_states()
+                self._compared[run_dir] = StoredRun.open(run_dir).intact().input_states(upcoming=self._upcoming)
             except (RlhfError, OSError, ValueError, TypeError, LookupError, AttributeError) as error:  # corrupt files
                 self.unchecked[run_dir] = str(error)
         return self._compared[run_dir]

@@ -20,9 +20,10 @@ from rlhf_cli.runs.comparison import Command, RunComparison, compare, require_re
 from rlhf_cli.runs.directory import refusal
 from rlhf_cli.runs.input_files import named_inputs
 from rlhf_cli.runs.inputs import Upcoming
+from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.decision import Action, Fact, decide
-from rlhf_cli.store.judgements import have_judgements_changed
+from rlhf_cli.store.judgements import has_judgements, have_judgements_changed
 from rlhf_cli.store.layout import (
     CHECKPOINTS,
     JUDGEMENTS,
@@ -133,6 +134,8 @@ def plan_start[CommandT: Command](
             plan = replace(plan, command=fresh, values=fresh.values)
         if plan.step in (Step.REDO, Step.RESTORE):
             _require_movable(run_dir, plan.values)
+        if plan.step is Step.REUSE and not plan.reasons:
+            plan = replace(plan, reasons=_outdated_parents(plan, upcoming))
     except ConfigError as error:
         return replace(start, step=Step.REFUSE, error=error)
     return replace(plan, values=plan.values | {"run_dir": str(run_dir)})
@@ -165,6 +168,20 @@ def _plan_in_place[CommandT: Command](start: StartPlan[CommandT], upcoming: Upco
         is_recreated = False
     keeps_content = step is Step.REUSE or (is_recreated and not have_judgements_changed(run.path))
     return StartPlan(step, run, start.command, found.options.values, reasons, keeps_content=keeps_content)
+
+
+def _outdated_parents[CommandT: Command](plan: StartPlan[CommandT], upcoming: Upcoming) -> list[str]:
+    """Return a note for each outdated run that a finished one builds on. Raises OutdatedRun unless it is to be kept.
+
+    resume=redo does not replace such a run, since it would get the same inputs again.
+    """
+    run = plan.run
+    inputs = [entry for entry in run.compare_inputs(plan.command.values, upcoming) if not entry.differs]
+    reasons = Outdated(upcoming).reasons_among(inputs, (run.path.resolve(),))
+    if reasons and plan.command.values["resume"] != "keep" and not has_judgements(run.path):
+        head = f"{run.path} is finished, but builds on an outdated run. `rlhf status` lists the runs to repeat first"
+        raise OutdatedRun(Problem("run_dir", "\n  - ".join([f"{head}; resume=keep accepts it as it is:", *reasons])))
+    return [f"outdated, but kept: {reason}" for reason in reasons]
 
 
 def _early_checkpoint(run: StoredRun) -> Path | None:

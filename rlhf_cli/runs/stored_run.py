@@ -159,10 +159,14 @@ class StoredRun:
         named = named_inputs(self.config)
         return {entry.option: EarlyInput(self.path, self.manifest, entry, {}, run_dir) for entry in named}
 
-    def input_states(self, options: tuple[str, ...] = ("",)) -> list[ComparedInput]:
+    def input_states(self, options: tuple[str, ...] = ("",), upcoming: Upcoming | None = None) -> list[ComparedInput]:
         """Compare the inputs with what is in their places now. `options` are prefixes of those that are wanted."""
         wanted = [stored for option, stored in self.inputs.items() if option.startswith(options)]
-        return [ComparedInput(stored.located, stored.state_of(stored.located)) for stored in wanted if stored.located]
+        return [
+            ComparedInput(stored.located, stored.future_state_of(stored.located, upcoming or {}))
+            for stored in wanted
+            if stored.located
+        ]
 
     def compare_inputs(self, command: Mapping[str, Any], upcoming: Upcoming | None = None) -> list[ComparedInput]:
         """Compare the inputs with those that a config names from this working directory."""

@@ -134,6 +134,22 @@ def test_a_changed_input_is_named(rlhf, chain, changes):
     assert not replaced()
 
 
+def test_a_run_that_builds_on_an_outdated_one_is_not_called_finished(rlhf, capsys):
+    names = ("sft", "dpo", "ppo")
+    for name in names:
+        rlhf(name)
+    Path("chat.jinja").write_text("changed")  # which only the first one reads
+    assert all("outdated" in row for row in table(capsys, "runs").values())
+    for resume in ("auto", "redo"):
+        assert "runs/dpo is outdated" in rlhf("ppo", f"resume={resume}", exit_code=2)
+    kept = rlhf("ppo", "resume=keep")
+    assert ("outdated, but kept" in kept, "finished already" in kept) == (True, False)
+    assert not replaced()
+    for name in names:
+        rlhf(name, "resume=redo")
+    assert "finished already" in rlhf("ppo")
+
+
 def test_a_warning_about_an_option_is_printed_once_and_stored_and_a_needless_option_is_logged(rlhf, monkeypatch):
     def ranks(run_dir, launch):
         result = fake_ranks(run_dir, launch)
@@ -568,7 +584,7 @@ def test_the_reward_of_a_run_is_rejected_if_its_code_would_differ(other_project,
     words = ["evaluate.policies=[base]", "reward.sources=[]", "reward.run=../project/runs/ppo"]
     rlhf("evaluate", *words)
     Path(file).write_text("edited = 1\n")
-    assert "finished already" in rlhf("evaluate", *words, "resume=keep")
+    assert "outdated, but kept" in rlhf("evaluate", *words, "resume=keep")
     assert f"{file} differs" in rlhf("evaluate", *words, "run_dir=runs/again", exit_code=2)
 
 
