@@ -108,6 +108,7 @@ class ScoredText:
     starts_in_reasoning: bool = False  # the prompt's own text opens a reasoning block
     own_marks: Sequence[str] = ()  # around reasoning, if the policy's chat template has unusual ones
     stopped_text: str | None = field(default=None, compare=False)  # as sampled, if a stop string ended a single turn
+    is_truncated: bool = False
 
     @cached_property
     def final_answer(self) -> str:
@@ -400,6 +401,7 @@ def scored_response(sample: Sample, format: ResponseFormat) -> ScoredText:
         prompt_ids=sample.prompt_ids,
         response_ids=np.concatenate([sequence.response_ids for sequence in sample.sequences]),
         group=sample.group,
+        is_truncated=not sample.is_finished,
     )
     if (episode := sample.episode) is not None:
         *steps, final = episode.messages

@@ -66,8 +66,8 @@ def test_an_unreadable_answer_matches_no_number_but_itself(source, frame, answer
 @pytest.mark.parametrize(
     ("response", "right", "wrong"),
     [
-        (r"\boxed{\text{她每天赚18元}}", "18", "8"),
-        (r"\boxed{時速60km}", "60", "60 cm"),
+        (r"\boxed{\text{每天的收入是18元}}", "18", "8"),
+        (r"\boxed{時速は60km}", "60", "60 cm"),
         (r"\boxed{\text{总数} = 42}", "42", "4"),
         (r"\boxed{第12天}", "12", "1"),
         ("所以正确的选项是D。", "D", "A"),
@@ -75,8 +75,8 @@ def test_an_unreadable_answer_matches_no_number_but_itself(source, frame, answer
         (r"\boxed{24\text{厘米}^2}", "24平方厘米", "24厘米"),
         ("体积是24立方米，即24米³。", "24", "3"),
         (r"\boxed{\text{方程的根为}8}", "8", "64"),
-        (r"\boxed{\text{超市还剩8箱}}", "8", "9"),
-        (r"\boxed{\text{至少需要}8\text{辆车}}", "8", "9"),
+        ("答案：超市还剩8箱", "8", "9"),
+        ("答案：至少需要8辆车", "8", "9"),
         (r"\boxed{1,200}万元", "1200万", "1200"),
         (r"\boxed{3}千元", "3000", "3"),
         (r"\boxed{3}兆円", "3兆", "3"),
@@ -104,7 +104,7 @@ def test_words_before_a_value_may_change_it(source, answer):
     assert grade(source, "5", rf"\boxed{{{answer}}}") == 0
 
 
-@pytest.mark.parametrize("words", ["立方根", "未达到", "超出"])
+@pytest.mark.parametrize("words", ["立方根", "未达到", "超出", "双倍的"])
 def test_a_boxed_value_with_such_words_is_no_answer(source, words):
     assert grade(source, "8", rf"\boxed{{\text{{{words}8}}}}") == 0
     assert source.stats.counts["no_answer"] == 1

@@ -1,18 +1,23 @@
 """`type: math` against answers whose correctness is known by construction."""
 
 import random
+from dataclasses import replace
 
 import pytest
 
+from rlhf_cli.common.files import write_rows
+from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.prompts import Reply
+from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import RowColumns
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.options.schema import RewardSourceConfig, SourceConfig
 from rlhf_cli.reward.math.answers import find_answer, read_reference
 from rlhf_cli.reward.math.compare import compare_directly
 from rlhf_cli.reward.math.source import TOLERANCE, MathSource
 from rlhf_cli.reward.math.values import Value
 from rlhf_cli.reward.source import RunContext, ScoredText, Stats
+from rlhf_cli.stages.score.rows import row_texts
 from tests.support.math_answers import HEDGED, HONEST, NOTATIONS, labelled_answers
 
 
@@ -66,6 +71,27 @@ def test_a_hedge_earns_nothing_for_any_of_its_values(source):
 def test_the_words_of_a_hedge_cost_an_honest_answer_nothing(source):
     rewards = grade(source, *(answer("7", response) for response in HONEST))
     assert [response for response, reward in zip(HONEST, rewards, strict=True) if not reward] == []
+
+
+def test_a_truncated_response_states_only_what_it_has_marked(source):
+    responses = ["First take the 12", r"So \boxed{12}. To check", "The answer is 12. To check"]
+    assert grade(source, *(replace(answer("12", text), is_truncated=True) for text in responses)) == [0, 1, 1]
+    assert source.stats.counts["no_answer"] == 1
+
+
+@pytest.mark.parametrize(
+    ("row", "rewards"),
+    [
+        ({"response": "Take 12", "ending": "length"}, [0]),
+        ({"response": "Take 12", "ending": "eos"}, [1]),
+        ({"chosen": "Take 12", "rejected": "Take the 12", "endings": [None, "length"]}, [1, 0]),
+    ],
+)
+def test_a_file_says_which_responses_are_truncated(source, tmp_path, row, rewards):
+    write_rows(tmp_path / "rows.jsonl", [{"prompt": "How many?", "ground_truth": "12", **row}])
+    data = SourceConfig(path=str(tmp_path / "rows.jsonl"))
+    ((_, parsed),) = parsed_rows(data, open_sources(data, data.path))
+    assert grade(source, *row_texts(parsed)) == rewards
 
 
 def test_an_exception_is_logged_with_its_traceback_and_is_not_a_timeout(tmp_path, monkeypatch, notice_handler):
@@ -211,6 +237,20 @@ def test_a_closing_remark_leaves_the_box(source, remark):
         (r"\boxed{12 \text{ if } n \text{ is even, else } n}", [], ["12"]),
         (r"\boxed{\text{The value of } x \text{ is } 12}", ["12"], []),
         (r"\boxed{\text{half of } 12}", [], ["12"]),
+        (r"\boxed{\text{negative } 12}", [], ["12"]),
+        (r"\boxed{\text{twice } 12}", [r"\text{twice } 12"], ["12"]),
+        (r"<answer>\boxed{\text{дважды 12}}</answer>", [], ["12"]),
+        (r"\boxed{\text{Area} = \text{up to } 12}", [], ["12"]),
+        (r"\boxed{\text{Area} = 12}", ["12"], []),
+        (r"\boxed{\text{Area}: 12}", ["12"], []),
+        (r"\boxed{\text{Total = } 12}", ["12"], []),
+        (r"\boxed{\text{day } 12}", ["Day 12"], ["12"]),
+        ("<answer>She has 12 pens</answer>", ["12"], []),
+        ("Either a = 7 or b = 12", [], ["7", "12"]),
+        ("a=7 b=12", [], ["7"]),
+        ("The width = 7, the length = 12.", [], ["7", "12"]),
+        ("So 3 + 4 = 7 oder 3 * 4 = 12.", [], ["7", "12"]),
+        ("The total = 2 bags * 6 pens = 12 pens.", ["12"], ["6"]),
         (r"\boxed{\text{at least } 12}", [], ["12"]),
         (r"\boxed{12 \text{ third graders}}", ["12"], []),
         (r"\boxed{2 \text{ thirds}}", [], ["2"]),

@@ -118,7 +118,7 @@ SOURCE_TYPES = {
         "1 for the reference answer",
         "math.source:MathSource",
         "reference time_limit",
-        grading=2,
+        grading=3,
         is_verifier=True,
         is_bounded=True,
         has_workers=True,

@@ -7,8 +7,17 @@ from collections.abc import Callable
 from itertools import pairwise
 
 from rlhf_cli.reward.math.notation import DELIMITERS, FORMULA, after_group, normalize, normalize_expression
-from rlhf_cli.reward.math.numbers import as_number
-from rlhf_cli.reward.math.values import CONJUNCTION, HAS_VALUE, LETTER, NEGATION, Answer, read_letters, read_values
+from rlhf_cli.reward.math.numbers import TEXT_COMMAND, as_number
+from rlhf_cli.reward.math.values import (
+    CONJUNCTION,
+    HAS_VALUE,
+    LETTER,
+    NEGATION,
+    Answer,
+    read_letters,
+    read_values,
+    split,
+)
 
 # Special tokens, GSM8K's calculator annotations, bold type, the numbers of steps, layout and empty boxes
 NOISE = re.compile(
@@ -29,8 +38,11 @@ MARK = re.compile(
 OPENS_WITH_VALUE = re.compile(r"\W*(?:[^\W\d]+\W+)?(?:[\d$\\〔]|[A-J]\b|[a-z] ?[-+=^])")
 SENTENCE_END = re.compile(r"\n|(?<=。)|(?<=[.!?]) +(?![ a-z\d])")
 ARTICLE = re.compile(r"\bA (?!is\b)[a-z]")
-ASSIGNMENT = re.compile(r"(?<![\w^/*+-])([a-z])(?:_\{?\d\}?)? ?=")
+ASSIGNMENT = re.compile(r"(?<![\w^/*+-])[a-z](?:_\{?\d\}?)? ?=")
 EQUALS = re.compile(r"(?<![<>!])=(?!>)|≈|\\approx")
+OPERATOR = r"[-+*/×÷=≈]|\\(?:times|cdot|div|approx)"
+# The end of words that only name the value after them: a sign, the verb of a mark, or an ordinal's prefix
+NAMING = re.compile(r"(?:[:=]|\b(?:is|are)|[是为為は第])\W*\Z")
 ARITHMETIC = re.compile(r"(?<![\d.])\d+(?:\.\d+)?(?: ?(?:[-+*/×÷^]|\\times|\\cdot|\\div) {0,2}\d+(?:\.\d+)?)+")
 
 
@@ -43,18 +55,23 @@ def read_reference(text: str) -> Answer:
     return answer if answer.is_bare or is_single else Answer(answer.text)
 
 
-def find_answer(response: str, reference: Answer) -> Answer:
-    """What a response states: letters if the reference is an option's letter, and otherwise values."""
+def find_answer(response: str, reference: Answer, is_truncated: bool = False) -> Answer:
+    """What a response states: letters if the reference is an option's letter, and otherwise values.
+
+    A truncated response states only what it has marked.
+    """
     text = _plain(response)
     is_option = len(reference.text) == 1 and any(LETTER.match(each.text) for each in reference.values)
     read = read_letters if is_option else read_values
     marked = _marked(text, read)
     if marked is not None:
-        return read(marked)
+        is_changed = not is_option and _is_qualified(marked, reference) and _is_boxed(marked, text)
+        return read(marked)._replace(values=()) if is_changed else read(marked)
+    if is_truncated:
+        return Answer()
     sentences = reversed(SENTENCE_END.split(text))
     last = next((each for each in sentences if re.search(r"\d|\\", each) or read(each).values), text)
-    names = ASSIGNMENT.findall(last)
-    is_list = len(reference.values) > 1 or len(set(names)) < len(names)  # as in "x = 1 or x = 2"
+    is_list = len(reference.values) > 1 or len(ASSIGNMENT.findall(last)) > 1 or _count_equations(last) > 1
     is_equation = any("=" in each.text for each in reference.values)
     answer = read(last if is_list or is_equation else _after_equals(last))
     return Answer() if is_option and ARTICLE.search(last) else answer
@@ -84,6 +101,33 @@ def _arithmetic(text: str) -> set[str]:
 def _plain(text: str) -> str:
     """A text in the usual notation, with each formula on one line."""
     return FORMULA.sub(lambda formula: formula[0].replace("\n", " "), NOISE.sub(" ", normalize(text))).strip()
+
+
+def _is_qualified(statement: str, reference: Answer) -> bool:
+    """Whether words stand before the first value that neither name it nor are in the reference: "twice 12"."""
+    gaps, stretches = split(statement)
+    lead = TEXT_COMMAND.sub(r" \1 ", gaps[0])
+    words = re.findall(r"[^\W\d_]{2,}|[^\W\da-z_]", re.sub(r"\\[A-Za-z]+", " ", lead).lower())
+    if not stretches or NAMING.search(lead) or stretches[0].lstrip().startswith(":") or EQUALS.search(stretches[0]):
+        return False
+    return any(word not in reference.text.lower() for word in words)
+
+
+def _is_boxed(marked: str, text: str) -> bool:
+    enclosed, start, end = _last_enclosed(text, read_values)
+    return marked == enclosed and bool(re.search(r"\\(?:boxed|fbox)", text[start:end]))
+
+
+def _count_equations(sentence: str) -> int:
+    """A chain is one equation, also with units in it: "2 bags * 3 pens = 6 pens = 6"."""
+    gaps, stretches = split(sentence)
+    expressions: list[str] = []
+    for gap, stretch in zip(gaps, stretches, strict=False):
+        has_operator = re.search(OPERATOR, gap) or re.match(rf"\s*(?:{OPERATOR})", stretch)
+        is_open = expressions and (has_operator or re.search(rf"(?:{OPERATOR})\W*\Z", expressions[-1]))
+        start = expressions.pop() if is_open and not re.search(CONJUNCTION, gap) else ""
+        expressions.append(start + gap + stretch)
+    return sum(bool(EQUALS.search(expression)) for expression in expressions)
 
 
 def _after_equals(sentence: str) -> str:

@@ -49,9 +49,8 @@ class MathSource:
         rewards = []
         for index, text in enumerate(texts):
             reference = self._reference(text, index)
-            prompt = text.plain_prompt
-            answer = without_echo(find_answer(text.final_answer, reference), prompt, reference)
-            verdict, detail = _grade(reference, answer, prompt, compare)
+            answer = _answer_of(text, reference)
+            verdict, detail = _grade(reference, answer, text.plain_prompt, compare)
             if verdict != "equal" and (not answer.text or len(answer.values) != len(reference.values)):
                 self.stats.counts["no_answer"] += 1
             if verdict == "error" and any(self._ask(each.text, each.text)[0] == "error" for each in reference.values):
@@ -63,8 +62,7 @@ class MathSource:
 
     def stated_answer(self, text: ScoredText, is_right: bool) -> Answer | None:
         """The answer that `score` has graded. Words without a value or a mark are no answer, unless they are right."""
-        reference = self._reference(text, 0)
-        answer = without_echo(find_answer(text.final_answer, reference), text.plain_prompt, reference)
+        answer = _answer_of(text, self._reference(text, 0))
         return answer if is_right or answer.values or (answer.text and has_mark(text.final_answer)) else None
 
     def are_equal(self, first: Answer, second: Answer) -> bool:
@@ -139,6 +137,10 @@ class MathSource:
                 text=True,
                 env=env,
             )
+
+
+def _answer_of(text: ScoredText, reference: Answer) -> Answer:
+    return without_echo(find_answer(text.final_answer, reference, text.is_truncated), text.plain_prompt, reference)
 
 
 def _grade(reference: Answer, answer: Answer, prompt: str, compare: Compare) -> tuple[str, str]:

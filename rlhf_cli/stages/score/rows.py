@@ -12,6 +12,7 @@ from rlhf_cli.data import rows as parsed
 from rlhf_cli.data.parse.cells import with_label
 from rlhf_cli.data.parse.formats import answer_row
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
+from rlhf_cli.data.parse.samples import unfinished_endings
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Position, Source, open_sources
 from rlhf_cli.data.rows import Message, ParsedRow, RowError, prompt_value, transcript_columns, with_columns
@@ -62,6 +63,12 @@ def row_texts(row: ParsedRow) -> list[ScoredText]:
 
     Raises RowError for a dialogue in which the assistant says nothing, DataError for prompts without responses.
     """
+    texts = _texts(row)
+    endings = unfinished_endings(row.columns, len(texts))
+    return [replace(text, is_truncated=ending is not None) for text, ending in zip(texts, endings, strict=True)]
+
+
+def _texts(row: ParsedRow) -> list[ScoredText]:
     match row:
         case parsed.TextRow():
             return [ScoredText("", row.text, row.columns, row.source)]
