@@ -29,9 +29,7 @@ MAX_PAUSE_SECONDS = 30  # between tries, when the server names no time
 MAX_BODY_BYTES = 16 << 20
 SHOWN_CHARS = 200  # of a body, in a message
 MIN_SECRET_CHARS = 4  # longer than a status code
-REFUSALS = (400, 413, 422)  # of one request's content, such as a filtered or overlong prompt
-MODERATION = re.compile(rb"moderat|flagged|content.(?:filter|policy)", re.IGNORECASE)  # some gateways refuse with 403
-ECHO_CHARS = 16  # beside a word, which show that an error has it from the request
+REFUSALS = (400, 403, 413, 422, 451)  # of one request's content, such as a filtered or overlong prompt
 # The data of a data URI, or a PNG or JPEG file in base64 without one. JSON may escape its slashes.
 BASE64_IMAGE = re.compile(r"(?:(?<=;base64,)|iVBORw0KGgo|\\?/9j\\?/)[A-Za-z0-9+/=\\]+(?:\.\.\.[A-Za-z0-9+/=\\]+)?")
 QUOTA_USED_UP = "insufficient_quota"  # OpenAI's code for a 429 that waiting does not cure
@@ -55,10 +53,6 @@ class Refused(RunFailed):
     def __init__(self, text: str, body: bytes):
         super().__init__(text)
         self.body = body
-
-
-class Blocked(Refused):
-    """A content filter rejected this request."""
 
 
 class Transient(Exception):
@@ -198,9 +192,6 @@ class JsonServer:
             pause = response.headers.get("Retry-After", "")  # seconds, or a date, which rate limits do not use
             seconds = math.ceil(float(pause)) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", pause) else 0
             raise Transient(text, seconds)
-        is_filtered = status in (*REFUSALS, HTTPStatus.FORBIDDEN) and _names_filter(content, body)
-        if is_filtered or status == HTTPStatus.UNAVAILABLE_FOR_LEGAL_REASONS:
-            raise Blocked(f"{self.who} blocked the request: {text}", content)
         if status in REFUSALS:
             raise Refused(f"{self.who} refused the request: {text}", content)
         raise RunFailed(f"{self.who} refused the request: {text}")
@@ -234,15 +225,6 @@ class JsonServer:
             if len(word) >= MIN_SECRET_CHARS:
                 text = text.replace(word, "***")
         return text
-
-
-def _names_filter(error: bytes, request: bytes) -> bool:
-    """Whether an error mentions a content filter, other than where it repeats the request."""
-    return any(
-        error[max(word.start() - ECHO_CHARS, 0) : word.end()] not in request
-        and error[word.start() : word.end() + ECHO_CHARS] not in request
-        for word in MODERATION.finditer(error)
-    )
 
 
 def _error_status(content: bytes) -> int | None:

@@ -6,16 +6,27 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import rendered_text
 from rlhf_cli.data.shown_images import data_uri
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig
-from rlhf_cli.reward.client import JsonServer
+from rlhf_cli.reward.client import JsonServer, Refused
 from rlhf_cli.reward.columns import columns_of
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.function.arguments import prompt_messages, rendered_prompt_and_query, source_tokenizer
-from rlhf_cli.reward.source import Progress, RunContext, ScoredText, check_rewards, group_indices, pack_groups
+from rlhf_cli.reward.shaping import REFUSED
+from rlhf_cli.reward.source import (
+    Progress,
+    RunContext,
+    ScoredText,
+    Stats,
+    check_rewards,
+    describe_text,
+    group_indices,
+    pack_groups,
+)
 
 
 class HttpSource(JsonServer):
@@ -30,6 +41,7 @@ class HttpSource(JsonServer):
         self.name = name
         self.batch_size = context.batch_size
         self.context = context
+        self.stats = Stats()
         self.sends_images = config.images == "read"
         self.tokenizer = source_tokenizer(config, key)
 
@@ -42,26 +54,53 @@ class HttpSource(JsonServer):
         rewards: list[float] = []
         for call in self.calls(texts):
             batch = texts[call]
-            conversations = episode_arguments(batch).get("messages")
-            request: dict[str, Any] = {
-                "prompts": [text.plain_prompt for text in batch],
-                "responses": [text.response for text in batch],
-                "messages": [self._messages(text) for text in batch],
-                "query": [self._query(text) for text in batch],
-                "columns": columns_of(batch) | ({"messages": conversations} if conversations else {}),
-            }
-            if self.sends_images and (self.context.has_images or any(text.images for text in batch)):
-                request["images"] = [[data_uri(image) for image in text.images] for text in batch]
-            body, shown = self.ask(request, progress)
-            values = body.get("rewards") if isinstance(body, dict) else None
-            if not isinstance(values, list):
-                raise RunFailed(f'{self.who} must return {{"rewards": [...]}}, got {shown}')
             try:
-                rewards += check_rewards(values, batch, self.who)
-            except RunFailed as error:
-                raise RunFailed(f"{error}. The body: {shown}") from error
+                rewards += self._request(batch, progress)
+            except Refused:
+                rewards += self._without_refused(batch, progress)
             progress(len(batch))
         return rewards
+
+    def _without_refused(self, batch: Sequence[ScoredText], progress: Progress) -> list[float]:
+        """Find the responses that the server refuses, and score the others together.
+
+        Raises:
+            Refused: It also refuses a neutral response to such a row, or the others, so no response is the cause.
+        """
+        refusals = {}
+        for index, text in enumerate(batch):
+            try:
+                self._request([text], progress)
+            except Refused as refusal:
+                self._request([text.with_neutral_response()], progress)
+                refusals[index] = refusal
+        others = [text for index, text in enumerate(batch) if index not in refusals]
+        values = iter(self._request(others, progress) if others else ())
+        for index, cause in refusals.items():
+            problem = f"{describe_text(batch[index], index)} gets the worst reward, because {cause}"
+            notify("unscored", problem, subject="blocked responses")
+        self.stats.count(blocked=len(refusals))
+        return [REFUSED if index in refusals else next(values) for index in range(len(batch))]
+
+    def _request(self, batch: Sequence[ScoredText], progress: Progress) -> list[float]:
+        conversations = episode_arguments(batch).get("messages")
+        request: dict[str, Any] = {
+            "prompts": [text.plain_prompt for text in batch],
+            "responses": [text.response for text in batch],
+            "messages": [self._messages(text) for text in batch],
+            "query": [self._query(text) for text in batch],
+            "columns": columns_of(batch) | ({"messages": conversations} if conversations else {}),
+        }
+        if self.sends_images and (self.context.has_images or any(text.images for text in batch)):
+            request["images"] = [[data_uri(image) for image in text.images] for text in batch]
+        body, shown = self.ask(request, progress)
+        values = body.get("rewards") if isinstance(body, dict) else None
+        if not isinstance(values, list):
+            raise RunFailed(f'{self.who} must return {{"rewards": [...]}}, got {shown}')
+        try:
+            return check_rewards(values, batch, self.who)
+        except RunFailed as error:
+            raise RunFailed(f"{error}. The body: {shown}") from error
 
     def _messages(self, text: ScoredText) -> list[dict[str, Any]]:
         """The conversation with its response. Plain text is the user's message."""

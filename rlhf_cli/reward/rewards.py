@@ -38,7 +38,7 @@ from rlhf_cli.reward.http import HttpSource
 from rlhf_cli.reward.model.info import RewardModelInfo, check_reads_images
 from rlhf_cli.reward.model.source import LoadModel, ModelSource
 from rlhf_cli.reward.rouge import RougeSource
-from rlhf_cli.reward.shaping import Response, Scores, shape
+from rlhf_cli.reward.shaping import Response, Scores, shape, with_worst_grades
 from rlhf_cli.reward.source import Progress, RewardSource, RunContext, ScoredText, Stats, TrainerState, describe_text
 from rlhf_cli.reward.where import applies, matches, prompt_text, score_applicable
 
@@ -104,10 +104,11 @@ class Rewards:
         return self.combine(texts, by_source)
 
     def combine(self, texts: Sequence[ScoredText], by_source: dict[str, Tensor]) -> Scores:
-        """Apply the weights and clipping, and count the unscored texts."""
+        """Apply the weights and clipping, and count the unscored texts. A refused one gets the worst grade."""
         config = self.config
         responses = LazyMap(lambda text: Response(text.response, text.has_crashed, columns=text.columns), texts)
-        scores = shape(ScorePlan(config.sources, config.clip, config.has_running_moments), by_source, responses)
+        plan = ScorePlan(config.sources, config.clip, config.has_running_moments)
+        scores = shape(plan, with_worst_grades(config.sources, by_source), responses)._replace(given=by_source)
         if (unscored := scores.score.isnan()).any():
             self.stats[""].counts["unscored"] += int(unscored.sum())
             first = int(unscored.nonzero()[0])

@@ -17,12 +17,13 @@ from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import group_minimum
-from rlhf_cli.options.schema.reward import ScorePlan
+from rlhf_cli.options.schema.reward import RewardSourceConfig, ScorePlan
 from rlhf_cli.options.schema.verifiers import deciding_sources
 from rlhf_cli.reward.rules import matched_rules, rule_names
 from rlhf_cli.reward.where import matches
 
 MARGIN = 0.1  # between a penalized response and its peers; small, so that a penalty that is low enough stays as written
+REFUSED = -math.inf  # a source's value for a response that it refuses, although it grades another one to that row
 LEAST_STD = 1e-6  # relative to the mean; a smaller one is the rounding of equal scores (fp32 eps is 1.2e-7)
 MIN_FROZEN_REWARDS = 16  # their standard deviation has an error of 18%
 
@@ -117,6 +118,7 @@ class Scores(NamedTuple):
         moments: The statistics of running normalization that were applied.
         measured: The statistics for the next batch. They differ from `moments` if only `scales_margin` needs them.
         excluded: For each source with a `where`, True for the responses whose rows are outside it.
+        given: The sources' values as they gave them, with `REFUSED`. Only these give the same scores again.
     """
 
     by_source: dict[str, Tensor]
@@ -131,6 +133,7 @@ class Scores(NamedTuple):
     moments: RunningMoments
     measured: RunningMoments = NO_MOMENTS
     excluded: Mapping[str, Tensor] = {}
+    given: Mapping[str, Tensor] = {}
 
     @property
     def has_bonus(self) -> Tensor:
@@ -177,7 +180,8 @@ def shape(
 
     A missing score stays missing, unless a rule or a fixed penalty gives one. A rule with a positive score is a bonus,
     and replaces the reward. Any other rule, and missing_eos=set or last, never raises a score and ranks the response
-    below its unpenalized peers. A row outside the `where` of every weighted source never gets a score.
+    below its unpenalized peers. A response that a weighted source has refused ranks like a discarded one. A row outside
+    the `where` of every weighted source never gets a score.
 
     Args:
         moments: Those of earlier rewards. With running normalization, these rewards are added to them first; with
@@ -187,6 +191,8 @@ def shape(
             `apply_floor`, which knows the first evaluation.
         costs: Subtracted like a length penalty, (N,).
     """
+    given = by_source
+    by_source = with_worst_grades(plan.sources, given)
     excluded = _excluded(plan, by_source, responses)
     deciding = list(compress(by_source, deciding_sources(plan.sources)))
     is_covered = (count_matching(deciding, excluded, len(responses)) > 0) | (not deciding)
@@ -196,6 +202,9 @@ def shape(
     rules = _apply_rules(plan, responses, is_covered)
     crash_tiers = Tier.CRASHED * has_crashed
     task_tiers = rules.tiers.maximum(crash_tiers)
+    for source, values in zip(plan.sources, given.values(), strict=True):
+        if source.weight:
+            task_tiers = task_tiers.maximum(Tier.DISCARDED * (values == REFUSED))
     if plan.ranks_truncated_last:
         task_tiers = task_tiers.maximum(Tier.AS_WRONG * (is_truncated & rules.bonus.isnan()))
 
@@ -236,7 +245,20 @@ def shape(
         moments=moments,
         measured=measured,
         excluded=excluded,
+        given=given,
     )
+
+
+def with_worst_grades(sources: Sequence[RewardSourceConfig], by_source: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Replace `REFUSED` by the end of the source's scale that lowers the reward, or else by its worst value here."""
+    graded = {}
+    for source, (name, values) in zip(sources, by_source.items(), strict=True):
+        is_refused = values == REFUSED
+        if is_refused.any():
+            known = [0.0, 1.0] if source.kind.is_bounded else values[values.isfinite()].tolist()
+            values = values.masked_fill(is_refused, (max if source.weight < 0 else min)(known, default=math.nan))
+        graded[name] = values
+    return graded
 
 
 def _excluded(plan: ScorePlan, names: Iterable[str], responses: Sequence[Response]) -> dict[str, Tensor]:

@@ -57,6 +57,8 @@ from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.models.tokenizer import tokenizer_digest
 from rlhf_cli.reward.problems import problem_key
 
+NEUTRAL_RESPONSE = "A response."  # takes a response's place, to see whether a failure is due to it
+
 # Columns in files of responses.
 REASONING_MARKS = "reasoning_marks"
 STARTS_IN_REASONING = "starts_in_reasoning"
@@ -259,6 +261,10 @@ class ScoredText:
     def with_marks(self, mark: Callable[[ImageRef], str]) -> ScoredText:
         """A copy with a text in the place of each image."""
         return self.with_messages(lambda message: with_marks([message], mark)[0]) if self.images else self
+
+    def with_neutral_response(self) -> ScoredText:
+        """Another response to the same row, as a file would have it."""
+        return ScoredText(self.prompt, NEUTRAL_RESPONSE, self.columns, self.source, group=self.group)
 
     def without_images(self) -> ScoredText:
         return self.with_messages(lambda message: message._replace(images=())) if self.images else self

@@ -26,6 +26,7 @@ from rlhf_cli.options.schema import RewardSourceConfig, build
 from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.http import HttpSource
+from rlhf_cli.reward.shaping import REFUSED
 from rlhf_cli.reward.source import RunContext, ScoredText, response_format
 from tests.support.conversations import say
 from tests.support.handoff_models import Variant, make_tokenizer, write_model
@@ -144,6 +145,31 @@ def test_null_means_that_the_server_does_not_apply(server: Server) -> None:
     assert open_reward(type="http", url=server.url).score(None, ["a", "b"]) == [1, None]
 
 
+def refusing(word):
+    def answer(request):
+        is_refused = word in request["prompts"] + request["responses"]
+        return (400, "no") if is_refused else {"rewards": [len(response) for response in request["responses"]]}
+
+    return answer
+
+
+def test_a_refused_response_gets_the_worst_reward_and_the_others_are_scored_together(server):
+    server.answers = [refusing("poison")]
+    assert open_reward(type="http", url=server.url).score(["q"] * 3, ["abc", "poison", "ab"]) == [3, 2, 2]
+    assert server.asked[-1]["responses"] == ["abc", "ab"]
+    assert score(server.url, [replace(TEXTS[0], response="poison")]) == [REFUSED]
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [(400, "no"), refusing("q1"), lambda request: (413, "no") if request["responses"][1:] else {"rewards": [1]}],
+    ids=["outage", "row", "batch"],
+)
+def test_a_refusal_that_is_not_due_to_a_response_stops_the_run(server, answer):
+    server.answers = [answer]
+    refused(server.url, "refused the request: HTTP 4")
+
+
 def test_trouble_that_stays_is_reported(server: Server) -> None:
     server.answers = [(500, "out of memory " * 40)]
     waits: list[float] = []
@@ -184,7 +210,7 @@ SLOW = {"timeout": 0.3}
     ("answer", "options", "message"),
     [
         # Refusals and answers of no use are final.
-        ((400, '{"detail": "no such model"}'), {}, "refused the request: HTTP 400 .*no such model"),
+        ((404, '{"detail": "no such model"}'), {}, "refused the request: HTTP 404 .*no such model"),
         ({"rewards": [1]}, {}, r"2 responses, 1 numbers\. The body: '\{\"rewards\""),
         ((429, '{"error": {"code": "insufficient_quota"}}'), {}, "HTTP 429 .*insufficient_quota"),
         ((307, "", ("Location", "/elsewhere")), {}, "HTTP 307"),

@@ -13,6 +13,7 @@ from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import CheckpointError, ConfigError, DataError, RunFailed
 from rlhf_cli.options.schema import JudgeConfig, RewardConfig, build
+from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.dry_run import Workload, try_sources
 from rlhf_cli.reward.judge.client import MAX_FAILED_ROWS, Judge, VerdictStore
@@ -21,7 +22,8 @@ from rlhf_cli.reward.judge.position import MOSTLY_TIES, BothOrders, position_bia
 from rlhf_cli.reward.judge.prompts import Task, comparison_question
 from rlhf_cli.reward.judge.source import JudgeSource, matches
 from rlhf_cli.reward.rewards import nan_to_none, open_rewards
-from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.reward.shaping import Response, shape
+from rlhf_cli.reward.source import NEUTRAL_RESPONSE, ScoredText
 from tests.support.http_server import Server, completion, tagged, verdict
 
 
@@ -35,7 +37,7 @@ def server():
 def by_length(request):
     """Grades a response by its length. Of two it prefers the first, unless the second is longer by more than 1."""
     if "<answer_a>" not in request["messages"][0]["content"]:
-        return verdict(len(tagged(request, "response")))
+        return verdict(len(tagged(request, "response").replace(NEUTRAL_RESPONSE, "")))
     is_clearly_longer = len(tagged(request, "answer_b")) > len(tagged(request, "answer_a")) + 1
     return verdict("B" if is_clearly_longer else "A")
 
@@ -87,7 +89,7 @@ def test_replies_to_an_own_prompt(server, reply, letter):
     judge = Judge(JudgeConfig(url=server.url, model="m", retries=0), "evaluate.judge")
     question = comparison_question(Task("p {a}"), "A {b}", "B", "{b} {prompt} {a}")
     assert judge.decide(question, lambda _: None).better == letter
-    assert server.asked == [{"model": "m", "messages": [{"role": "user", "content": "B p {a} A {b}"}]}]
+    assert server.asked[0] == {"model": "m", "messages": [{"role": "user", "content": "B p {a} A {b}"}]}
 
 
 @pytest.mark.parametrize(
@@ -105,7 +107,8 @@ def test_an_invalid_or_interrupted_reply_is_asked_again_and_paid_for(server, rep
     assert scores(rewards, texts("xx")) == [0.2]
     assert rewards.take_metrics()["reward_stats/judge/input_tokens"] == 300
     server.answers = [reply, reply, by_length]
-    assert scores(opened(server.url, retries=1), texts("xx")) == [None]
+    is_interrupted = reply["choices"][0]["finish_reason"] != "stop"
+    assert scores(opened(server.url, retries=1), texts("xx")) == [None if is_interrupted else 0]
 
 
 def test_a_truncated_reply_is_not_paid_for_again(server):
@@ -119,15 +122,15 @@ def test_the_schema_is_dropped_only_for_a_server_that_rejects_it(server, rejecti
     assert scores(opened(server.url, parallel=1), texts("x", "xx")) == [0.1, 0.2]
     assert ["response_format" in request for request in server.asked] == [True, False, False]
     server.answers = [refusing("long", TOO_LONG)]
-    assert scores(opened(server.url, parallel=1), texts("long", "xx")) == [None, 0.2]
+    assert scores(opened(server.url, parallel=1), texts("long", "xx")) == [0, 0.2]
     assert server.asked[-1]["response_format"]["json_schema"]["schema"]["required"] == ["reason", "grade"]
 
 
 @pytest.mark.parametrize(
     ("response", "num_read", "score"),
     [
-        ("one more word " * 1100, 2050, None),
-        ("很长的回答" * 1400, 2050, None),
+        ("one more word " * 1100, 2050, 0),
+        ("很长的回答" * 1400, 2050, 0),
         ("one more word " * 1100, 3450, 0.9),
         ("很长的回答" * 1400, 4300, 0.9),
         ("=" * 50_000 + " " * 50_000, 1500, 0.9),
@@ -135,7 +138,7 @@ def test_the_schema_is_dropped_only_for_a_server_that_rejects_it(server, rejecti
     ],
     ids=["cut", "cut Chinese", "whole", "whole Chinese", "long tokens", "not counted"],
 )
-def test_a_question_that_the_server_has_cut_has_no_verdict(server, response, num_read, score):
+def test_a_question_that_the_server_has_cut_counts_as_refused(server, response, num_read, score):
     server.answers = [completion(NINE) | {"usage": {"prompt_tokens": num_read}}]
     assert scores(opened(server.url), texts(response)) == [score]
 
@@ -144,7 +147,10 @@ def test_a_question_that_the_server_has_cut_has_no_verdict(server, response, num
     "reply",
     [
         FILTERED,
-        (403, "Your input was flagged"),
+        TOO_LONG,
+        (400, "Input data may contain inappropriate content."),
+        (403, "no"),
+        completion("I would rather not grade this."),
         (451, "no"),
         {"error": {"code": 403, "message": "flagged by moderation"}},
         {"choices": [{"message": {"role": "assistant"}, "finish_reason": "content_filter"}]},
@@ -155,20 +161,20 @@ def test_a_question_that_the_server_has_cut_has_no_verdict(server, response, num
 def test_a_blocked_response_gets_the_lowest_grade(server, reply):
     server.answers = [refusing("poison", reply)]
     rewards = opened(server.url)
-    assert scores(rewards, texts("poison", "xxx") + texts("a", "b", prompt="poison")) == [0, 0.3, 0, 0]
-    assert rewards.take_metrics()["reward_stats/judge/blocked"] == 3
+    assert scores(rewards, texts("poison", "xxx") + texts("a", "b", prompt="poison")) == [0, 0.3, None, None]
+    assert rewards.take_metrics()["reward_stats/judge/blocked"] == 1
 
 
-def test_an_error_that_repeats_the_response_is_no_filter(server):
-    response = 'moderate {"code": "content_filter"}'
-    server.answers = [refusing("moderate", (422, json.dumps({"detail": "too long", "input": response})))]
-    assert scores(opened(server.url), texts(response)) == [None]
-
-
-@pytest.mark.parametrize("status", [400, 403])
-def test_a_response_cannot_hide_a_filter_by_its_words(server, status):
-    server.answers = [refusing("poison", (status, '{"error": {"message": "Your prompt was flagged by moderation."}}'))]
-    assert scores(opened(server.url), texts("poison in moderation", "flagged poison", "x")) == [0, 0, 0.1]
+@pytest.mark.parametrize("mode", ["score", "rank"])
+@pytest.mark.parametrize("weight", [1, -1])
+def test_a_refused_response_ranks_last_in_training_whatever_its_other_rewards(server, mode, weight):
+    server.answers = [refusing("poison", TOO_LONG)]
+    rewards = opened(server.url, {"type": "math", "weight": 5}, mode=mode, weight=weight)
+    batch = texts("poison #### 7", "", "xxx", answer="7")
+    found = rewards.score(batch)
+    assert found.by_source["judge"][0] == (weight < 0)
+    refused, *others = shape(ScorePlan(rewards.config.sources), found.given, [Response("")] * 3).score.tolist()
+    assert refused == pytest.approx(min(others) - 0.1)
 
 
 @pytest.mark.parametrize("reply", [completion(""), completion("", "insufficient_system_resource")])
@@ -186,7 +192,7 @@ def test_a_blocked_response_loses_its_comparisons(server):
     """The judge itself would prefer the longer ones."""
     server.answers = [refusing("poison", FILTERED)]
     batch = texts("poison", "more poison", "x", "xxx")
-    assert scores(opened(server.url, mode="rank"), batch) == pytest.approx([0.5 / 3, 0.5 / 3, 2 / 3, 1])
+    assert scores(opened(server.url, mode="rank"), batch) == pytest.approx([0, 0, 2 / 3, 1])
     pairs = [Pair("q", *pair, "q:1") for pair in (("poison", "x"), ("x", "poison"), ("poison", "more poison"))]
     judge = Judge(JudgeConfig(url=server.url, model="m"), "evaluate.judge")
     assert compare_pairs(judge, pairs, VerdictStore(), lambda _: None).shares.tolist() == [0, 1, 0.5]
@@ -226,9 +232,9 @@ def test_rows_may_fail_for_their_own_reasons_but_not_a_whole_batch_of_eight(serv
     server.answers = [refusing("long", TOO_LONG)]
     rewards = opened(server.url)
     assert scores(rewards, texts("x")) == [0.1]
-    assert scores(rewards, rows(7, "long")) == [None] * 7
+    assert scores(rewards, rows(7, "long")) == [0] * 7
     for _ in range(2):  # the second time, only the failed ones are sent
-        assert scores(rewards, rows(70, "long") + texts("xx")) == [None] * 70 + [0.2]
+        assert scores(rewards, rows(70, "long") + texts("xx")) == [0] * 70 + [0.2]
     with pytest.raises(RunFailed, match="no verdict on 8 questions"):
         scores(rewards, rows(8, "long"))
 
@@ -252,8 +258,8 @@ def test_after_a_server_failure_nothing_more_is_sent(server, reply):
         ({"id": "1", "choices": None}, 0.1),
         ({"choices": []}, 0.1),
         ((200, "\n \n"), 0.1),
-        ({"error": {"code": 400, "message": "too long"}}, None),
-        ({"error": {"code": "context_length_exceeded"}}, None),
+        ({"error": {"code": 400, "message": "too long"}}, 0),
+        ({"error": {"code": "context_length_exceeded"}}, 0),
         (completion(NINE) | {"error": None}, 0.9),
     ],
 )
@@ -270,12 +276,12 @@ def test_only_a_judge_waits_minutes_by_default(server):
 
 def test_grades_options_and_metrics(server):
     rewards = opened(server.url, temperature=0, max_tokens=50, reasoning_effort="low", price=[2, 10], parallel=1)
-    assert scores(rewards, texts("", "xxx", "xxx", "x" * 11)) == [0, 0.3, 0.3, None], "11 is off the scale"
+    assert scores(rewards, texts("", "xxx", "xxx", "x" * 11)) == [0, 0.3, 0.3, 0], "11 is off the scale"
     assert {"temperature": 0, "max_tokens": 50, "reasoning_effort": "low"}.items() <= server.asked[0].items()
-    assert len(server.asked) == 2 + 5 + 1, "five tries, and one to see that the judge still works"
-    counts = {"requests": 3, "cached": 1, "no_verdict": 1, "blocked": 0}
-    counts |= {"input_tokens": 800, "output_tokens": 80, "cost": 0.0024}
-    expected = {f"reward_stats/judge/{name}": count for name, count in counts.items()} | {"reward_stats/unscored": 1}
+    assert len(server.asked) == 2 + 5 + 2, "five tries, one to see that the judge still works, and a neutral response"
+    counts = {"requests": 3, "cached": 1, "no_verdict": 0, "blocked": 1}
+    counts |= {"input_tokens": 900, "output_tokens": 90, "cost": 0.0027}
+    expected = {f"reward_stats/judge/{name}": count for name, count in counts.items()}
     assert rewards.take_metrics() == pytest.approx(expected)
 
 
@@ -384,7 +390,7 @@ def test_verdicts_are_stored_and_missing_ones_are_not(server, tmp_path):
         rewards.bind(tmp_path, 0)
         return scores(rewards, texts("1", "22", answer=22))
 
-    server.answers = [refusing("22", TOO_LONG)]
+    server.answers = [refusing("22", completion(NINE, "length"))]
     assert start() == [0.1, None], "without the verdict, the other source's reward would be too low"
     with (tmp_path / "verdicts.jsonl").open("a") as file:
         file.write('{"version": 1, "requ')  # a kill

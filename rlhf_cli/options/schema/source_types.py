@@ -142,7 +142,7 @@ SOURCE_TYPES = {
             "model": "the model's name on the server",
         },
         defaults={"timeout": 600.0},  # a reasoning model may take minutes for a verdict
-        grading=2,
+        grading=3,
         is_learned=True,
         is_local=False,
         is_bounded=True,

@@ -40,11 +40,19 @@ from rlhf_cli.reward.function.calls import Overdue, call_in_time
 from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VERL_BATCH_ARGUMENTS, Convention
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
-from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards, group_indices, pack_groups
+from rlhf_cli.reward.source import (
+    NEUTRAL_RESPONSE,
+    Progress,
+    RunContext,
+    ScoredText,
+    Stats,
+    check_rewards,
+    group_indices,
+    pack_groups,
+)
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)
-NEUTRAL_RESPONSE = "A response."
 OPENRLHF_LABELS = ("label", "labels")
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from rlhf_cli.common.words import count_words, split_words
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig
-from rlhf_cli.reward.client import MAX_WAIT_SECONDS, Blocked, JsonServer, Refused, Transient
+from rlhf_cli.reward.client import MAX_WAIT_SECONDS, JsonServer, Refused, Transient
 from rlhf_cli.reward.judge.prompts import Question, Task, grading_question, read_verdict, response_format
 from rlhf_cli.reward.source import Progress, Stats
 
@@ -33,7 +33,7 @@ NORMAL_ENDINGS = ("stop", "eos", "eos_token", "stop_sequence", "end_turn")
 MIN_CUT_WORDS = 1000  # a shorter question fits any context
 MIN_TOKENS_PER_WORD = 0.8  # English needs about 1.3, and Ollama keeps at most half of a question that is too long
 HARMLESS = grading_question(Task("Say hello."), "Hello.")
-# Which of two responses a content filter blocks -> the better one
+# Which of two responses the judge refuses -> the better one
 BY_BLOCKED = {(False, True): "A", (True, False): "B", (True, True): "C"}
 
 Outcome = Literal["final", "invalid", "refused"]  # of a request; only an invalid reply is worth another
@@ -46,7 +46,7 @@ class Verdict(NamedTuple):
         better: "A", "B", "C" (equally good) or a grade; None if there is no verdict.
         tokens: Input and output tokens, as the server counts them.
         problem: Why there is no verdict.
-        is_blocked: A content filter kept the judge from deciding, so `better` is not its own verdict.
+        is_blocked: The judge has refused a response, so `better` is not its own verdict.
     """
 
     better: str | None
@@ -104,14 +104,33 @@ class Judge(JsonServer):
     def decide(self, question: Question, waiting: Progress) -> Verdict:
         """Ask one question. Raises RunFailed if the judge itself has failed.
 
-        An empty balance and an expired key come with the same status as a question that is too long. So after a
-        failure, the judge must still be able to answer a question that it has answered before. Empty or invalid
-        replies to that one are waited out.
-
         Args:
             waiting: Called every second between tries. It may raise to stop.
         """
         bodies: list[dict[str, Any]] = []
+        verdict = self._decide(question, waiting, bodies)
+        read, written = (sum(_tokens(body, kind) for body in bodies) for kind in ("prompt", "completion"))
+        return verdict._replace(tokens=(read, written))
+
+    def _decide(self, question: Question, waiting: Progress, bodies: list[dict[str, Any]]) -> Verdict:
+        """A refusal is due to a response if the judge grades a neutral one in its place. Otherwise it is no verdict."""
+        verdict = self._ask_working_judge(question, waiting, bodies)
+        if not verdict.is_blocked:
+            return verdict
+        if question.control is not None:
+            better = None if self._ask_working_judge(question.control, waiting, bodies).better is None else "0"
+        else:
+            a, b = (self._decide(side, waiting, bodies).is_blocked for side in question.sides)
+            better = BY_BLOCKED.get((a, b))
+        return verdict._replace(better=better, is_blocked=better is not None)
+
+    def _ask_working_judge(self, question: Question, waiting: Progress, bodies: list[dict[str, Any]]) -> Verdict:
+        """Like `_try`, but a failure of the judge itself is waited out or raised.
+
+        An empty balance and an expired key come with the same status as a question that is too long. So after a
+        failure, the judge must still be able to answer a question that it has answered before. Empty or invalid
+        replies to that one are waited out.
+        """
         waited = 0
         while True:
             verdict, outcome = self._try(question, waiting, bodies)
@@ -129,8 +148,7 @@ class Judge(JsonServer):
             waited += wait
         if verdict.better is not None:
             self._answered = question
-        read, written = (sum(_tokens(body, kind) for body in bodies) for kind in ("prompt", "completion"))
-        return verdict._replace(tokens=(read, written))
+        return verdict
 
     def _try(self, question: Question, waiting: Progress, bodies: list[dict[str, Any]]) -> tuple[Verdict, Outcome]:
         """Ask until a reply is valid, at most 1 + `retries` times. The completions are appended to `bodies`."""
@@ -141,7 +159,7 @@ class Judge(JsonServer):
             except Refused as refusal:
                 advice = f" If the judge cannot read images, set {self.key}.images=ignore" if question.images else ""
                 problem = f"it{str(refusal).removeprefix(self.who)}{advice}"
-                return Verdict(None, problem=problem, is_blocked=isinstance(refusal, Blocked)), "refused"
+                return Verdict(None, problem=problem, is_blocked=True), "refused"
             verdict, outcome = self._read(question, bodies[-1])
             if outcome != "invalid":
                 break
@@ -163,7 +181,7 @@ class Judge(JsonServer):
             if "max_tokens" in request and OTHER_TOKEN_LIMIT.search(refusal.body):
                 self.token_limit_name = "max_completion_tokens"  # OpenAI's reasoning models take only this name
                 return self._complete(question, waiting, with_schema)
-            if "response_format" not in request or isinstance(refusal, Blocked):
+            if "response_format" not in request:
                 raise
             completion = self._complete(question, waiting, with_schema=False)
             self.takes_schema = False
@@ -198,13 +216,14 @@ class Judge(JsonServer):
         num_words = count_words(split_words(question.text, "alphanumeric"))
         if num_words >= MIN_CUT_WORDS and 0 < num_read < MIN_TOKENS_PER_WORD * num_words:
             problem = f"the server read only {num_read} tokens of {num_words:.0f} words; raise its context length"
-            return Verdict(None, problem=problem), "final"
+            return Verdict(None, problem=problem, is_blocked=True), "final"
         if ending not in NORMAL_ENDINGS:
             return Verdict(None, problem=f"the reply ended with {ending[:50]!r}"), "invalid"
         reply = _text_of(message.get("content"))
         if better := read_verdict(reply, question.field):
             return Verdict(better), "final"
-        return Verdict(None, problem=f"the reply has no valid verdict: {self.hide_secrets(reply)[-200:]!r}"), "invalid"
+        problem = f"the reply has no valid verdict: {self.hide_secrets(reply)[-200:]!r}"
+        return Verdict(None, problem=problem, is_blocked=True), "invalid"  # it may be a refusal in words
 
     def digest(self, question: Question) -> str:
         """The key of a question's verdict in the store."""
@@ -223,7 +242,7 @@ class Judge(JsonServer):
         """Return the verdict on each question, from the store or with `parallel` requests at a time.
 
         Equal questions share a request. Only the judge's own verdicts are stored, so the next call asks the others
-        again. A response that a content filter blocks gets the grade 0, and loses to one that is not blocked.
+        again. A response that the judge refuses gets the grade 0, and loses to one that it does not refuse.
 
         Args:
             stats: Counts requests, tokens and cost.
@@ -235,18 +254,12 @@ class Judge(JsonServer):
         """
         verdicts = self._look_up_or_ask(questions, store, stats, progress, is_part)
         blocked = [index for index, verdict in enumerate(verdicts) if verdict.is_blocked]
-        for index in blocked:
-            verdicts[index] = verdicts[index]._replace(better="0")
-        if compared := [index for index in blocked if questions[index].sides]:
-            sides = [side for index in compared for side in questions[index].sides]
-            singly = self._look_up_or_ask(sides, store, stats, lambda count: progress(0), is_part=True)
-            for index, a, b in zip(compared, singly[::2], singly[1::2], strict=True):
-                verdicts[index] = verdicts[index]._replace(better=BY_BLOCKED.get((a.is_blocked, b.is_blocked)))
         if not is_part:
             self._batch_has_verdict = False
         if blocked:
-            count = f"{len(blocked)} of {len(questions)} questions, the first of {questions[blocked[0]].source}"
-            text = f"the content filter of {self.who} blocked {count}; a blocked response gets the lowest grade"
+            first = f"{questions[blocked[0]].source or 'the first'}: {verdicts[blocked[0]].problem}"
+            count = f"{len(blocked)} of {len(questions)} questions"
+            text = f"{self.who} refused a response in {count}, which gets the worst grade; {first}"
             notify("unscored", text, subject="blocked responses")
         if failed := [index for index, verdict in enumerate(verdicts) if verdict.better is None]:
             first = f"{questions[failed[0]].source or 'the first'}: {verdicts[failed[0]].problem}"
@@ -270,9 +283,9 @@ class Judge(JsonServer):
             sent = {digest: missing.pop(digest) for digest in list(missing)[:size]}
             for digest, verdict in self._request_all(sent, store, progress).items():
                 received[digest] = verdict
-                if verdict.better is not None:
+                if verdict.better is not None and not verdict.is_blocked:
                     self._batch_has_verdict = True
-                elif not verdict.is_blocked:
+                else:
                     self._failures.append((sent[digest].source, verdict.problem))
             self._require_verdict(is_part=True)
         self._require_verdict(is_part)
@@ -296,7 +309,7 @@ class Judge(JsonServer):
         stats.count(
             requests=len(received),
             cached=num_cached,
-            no_verdict=sum(verdict.better is None and not verdict.is_blocked for verdict in received),
+            no_verdict=sum(verdict.better is None for verdict in received),
             blocked=sum(verdict.is_blocked for verdict in received),
             input_tokens=input_tokens,
             output_tokens=output_tokens,
@@ -323,7 +336,7 @@ class Judge(JsonServer):
             except BaseException:
                 stopping.set()
                 raise
-            if received[digest].better is not None:
+            if received[digest].better is not None and not received[digest].is_blocked:
                 store.add(digest, received[digest])
 
         with ThreadPoolExecutor(self.config.parallel) as pool:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from rlhf_cli.data.images import ImageRef, Images
 from rlhf_cli.data.reasoning import split_reasoning
 from rlhf_cli.data.shown_images import data_uri
+from rlhf_cli.reward.source import NEUTRAL_RESPONSE
 
 MAX_GRADE = 10
 MAX_REASON_CHARS = 300  # without a limit, a small model may ramble until it runs out of tokens
@@ -39,6 +40,7 @@ class Question(NamedTuple):
         field: GRADE or BETTER; None for a user's own prompt, which compares two responses in a form of its own.
         images: Each once. The text has the marks of `image_marks` where they stand.
         sides: For a comparison, the questions that grade each of its responses.
+        control: For a grade, the same question on a neutral response.
     """
 
     text: str
@@ -46,6 +48,7 @@ class Question(NamedTuple):
     source: str = ""
     images: Images = ()
     sides: tuple[Question, ...] = ()
+    control: Question | None = None
 
     def content(self) -> str | list[dict[str, Any]]:
         """The content of the user's message: each image after its mark, then the text. Raises DataError."""
@@ -85,7 +88,8 @@ def as_data(text: str) -> str:
 
 
 def grading_question(task: Task, response: str) -> Question:
-    return Question(_question(task, {"response": response}, GRADE), GRADE, task.source, task.images)
+    control = Question(_question(task, {"response": NEUTRAL_RESPONSE}, GRADE), GRADE, task.source, task.images)
+    return control._replace(text=_question(task, {"response": response}, GRADE), control=control)
 
 
 def comparison_question(task: Task, a: str, b: str, template: str | None = None) -> Question:

@@ -17,13 +17,14 @@ from rlhf_cli.reward.judge import prompts
 from rlhf_cli.reward.judge.client import VERDICTS, Judge, VerdictStore
 from rlhf_cli.reward.judge.position import CONSISTENCY, BothOrders, warn_of_ties
 from rlhf_cli.reward.judge.prompts import Question, Task
+from rlhf_cli.reward.shaping import REFUSED
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, group_indices
 
 DEFAULT_RUBRIC_COLUMN = RewardSourceConfig().rubric_column
 
 
 class JudgeSource:
-    """Rewards from 0 to 1, and NaN where the judge gave no verdict."""
+    """Rewards from 0 to 1, NaN where the judge gave no verdict, and `REFUSED` where it refused the response."""
 
     def __init__(self, config: RewardSourceConfig, name: str, key: str, context: RunContext):
         self.config = config
@@ -79,6 +80,11 @@ class JudgeSource:
                 self._since_start.observe(name, value)
         if any(text.response_ids is not None for text in texts):  # for a file, `rlhf score` reports on all rows
             warn_of_ties(f"the judge {self.name!r}", *self._since_start.sums.get(CONSISTENCY, (0, 0)))
+        asked = [(index, index) for index in graded] + [order for a, b in contested for order in ((a, b), (b, a))]
+        for (a, b), verdict in zip(asked, decided, strict=True):
+            if verdict.is_blocked:
+                for loser in {"A": [b], "B": [a]}.get(str(verdict.better), [a, b]):
+                    results[loser] = [REFUSED]
         return [fmean(results[index]) if results[index] else math.nan for index in range(len(texts))]
 
     def stored_comparisons(self, texts: Sequence[ScoredText]) -> Iterator[BothOrders]:

@@ -24,6 +24,7 @@ from rlhf_cli.reward.correct import verdicts_of
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import (
     NO_MOMENTS,
+    REFUSED,
     Response,
     RunningMoments,
     Scores,
@@ -164,9 +165,11 @@ def row_builder(selection: Selection, config: RaftConfig, format: ResponseFormat
     def row_of(i: int) -> Row:
         sample = selection.samples[i]
         why_not = "others rank higher" if selection.is_eligible[i] else "below raft.min_reward"
+        refused_by = [name for name, values in scores.given.items() if values[i] == REFUSED]
         if columns["rank"][i] is None:
             rules = ", ".join(discarding_rules(config.scoring, Response.of(sample)))
-            why_not = f"discarded: {rules or ('crash' if sample.ending == 'crash' else 'unscored')}"
+            cause = "crash" if sample.ending == "crash" else "refused" if refused_by else "unscored"
+            why_not = f"discarded: {rules or cause}"
         return {
             "sample": i,
             **sample.prompt_columns,
@@ -179,6 +182,7 @@ def row_builder(selection: Selection, config: RaftConfig, format: ResponseFormat
             "why_not": None if columns["trained"][i] else why_not,
             "rules": scores.rules_of(i),
             **({"weight": weights[i]} if i in weights else {}),
+            **({"refused_by": refused_by} if refused_by else {}),
         }
 
     return row_of
@@ -202,4 +206,7 @@ def stored_measures(rows: Sequence[Row]) -> tuple[dict[str, Tensor], Tensor, Ten
         return torch.from_numpy(np.array([row[name] for row in rows], np.float64))  # None becomes NaN
 
     by_source = {name.removeprefix("reward/"): column(name) for name in rows[0] if name.startswith("reward/")}
+    for i, row in enumerate(rows):
+        for name in row.get("refused_by", ()):
+            by_source[name][i] = REFUSED
     return by_source, column("kl"), column("ref_logprob")

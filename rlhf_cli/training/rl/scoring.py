@@ -46,7 +46,7 @@ def source_values(
             if early is not None:
                 known = early.finish(check_stop)
                 skipped += early.busy
-            return score_on_all_ranks(rewards, texts, models.run.ranks, check_stop, known, skipped).by_source
+            return dict(score_on_all_ranks(rewards, texts, models.run.ranks, check_stop, known, skipped).given)
         except RlhfError as error:
             if out_of_memory(error):
                 raise

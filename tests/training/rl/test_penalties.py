@@ -5,6 +5,7 @@ import re
 from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,9 +18,10 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema import STAGES, RewardSourceConfig, RuleConfig, build
 from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.options.schema.stages.rl import SelectionPlan
-from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
+from rlhf_cli.reward.shaping import REFUSED, Response, RunningMoments, Tier, shape
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.rewards import token_rewards
+from rlhf_cli.stages.raft import selection as raft_selection
 from rlhf_cli.stages.raft.selection import select
 from rlhf_cli.training.rl.alarms import find_bonus_alarm
 from rlhf_cli.training.rl.evaluation.outcome import Outcome, final_metrics
@@ -366,6 +368,18 @@ def test_a_small_kl_does_not_break_a_tie_in_raft(rewards, kl, best):
     samples = [replace(EMPTY, text="a", ending="eos", group=0)] * GROUP
     rewards, kl = torch.tensor([rewards, kl], dtype=torch.float64)
     assert select(config, samples, {"s0": rewards}, kl, kl).chosen.tolist() == [best]
+
+
+def test_raft_does_not_train_on_a_refused_response_also_after_a_restart():
+    config = config_of("raft", (1.0,), -1.0, "none", False, None)
+    samples = [replace(EMPTY, text="a", ending="eos", group=i // GROUP) for i in range(2 * GROUP)]
+    rewards = torch.tensor([REFUSED, 1, 1, 1] + [REFUSED] * GROUP, dtype=torch.float64)
+    selection = select(config, samples, {"s0": rewards}, torch.zeros(8), torch.zeros(8))
+    assert selection.chosen.tolist() == [1]
+    with mock.patch.multiple(raft_selection, scored_response=mock.Mock(), stored_response=lambda *_: {"response": "a"}):
+        rows = list(map(raft_selection.row_builder(selection, config, None), range(8)))
+    assert rows[0]["why_not"] == "discarded: refused"
+    assert select(config, samples, *raft_selection.stored_measures(rows)).chosen.tolist() == [1]
 
 
 def test_only_one_module_applies_rules():
