@@ -178,7 +178,7 @@ class Handler:
     ):
         self.kept: Path | None = None  # see `kept_with`
         self._show = show
-        self._inbox = run_dir and run_dir / INBOX
+        self._inbox = run_dir and run_dir.absolute() / INBOX  # threads write while the user's code may change directory
         self._store = store
         self._pid = os.getpid()
         self._lock = threading.RLock()

@@ -163,7 +163,7 @@ def start_rank(run_dir: Path) -> RankProcess:
     global _listener
     rank = int(os.environ["RANK"])
     world_size = int(os.environ["WORLD_SIZE"])
-    watch = _listener = StopListener(run_dir, rank)
+    watch = _listener = StopListener(run_dir.absolute(), rank)  # the user's code may change directory
 
     def stop(signum: int, frame: object) -> None:
         with contextlib.suppress(OSError):  # a full disk

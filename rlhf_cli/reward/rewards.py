@@ -57,7 +57,7 @@ class Rewards:
 
     def bind(self, run_dir: Path, rank: int, trainer_state: Callable[[], TrainerState] = TrainerState) -> None:
         """Let the sources store verdicts and logs in the run directory, and see how far training is."""
-        self.context.run_dir = run_dir
+        self.context.run_dir = run_dir.absolute()  # a judge's thread writes while a function may change directory
         self.context.rank = rank
         self.context.trainer_state = trainer_state
 

@@ -179,6 +179,7 @@ def _input_runs(records: dict[str, RecordedInput]) -> dict[str, str]:
 
 def notice_handler(run_dir: Path, show: Callable[[str], None]) -> Handler:
     """Return a handler that adds notices to the manifest, beginning with those that other processes have left."""
+    run_dir = run_dir.absolute()  # a thread may notify while the user's code has changed directory
     handler = Handler(show, run_dir, lambda entries: update_manifest(run_dir, alarms=entries))
     handler.restore(stored_notices(read_manifest(run_dir)))
     handler.collect()

@@ -1,6 +1,7 @@
 """Reward functions in the calling conventions of TRL, verl and OpenRLHF, and what None does."""
 
 import json
+import multiprocessing
 import textwrap
 from contextlib import nullcontext
 from pathlib import Path
@@ -281,6 +282,44 @@ def test_async_functions_run_concurrently_on_one_loop():
     with pytest.raises(RunFailed, match="SystemExit"):
         rewards.score(generated(QUESTION, "exit"))
     assert rewards.score(generated(QUESTION, "a")).by_source["f"].item() == 4
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+@pytest.mark.parametrize(("ending", "code"), [("sys.exit(7)", 7), ("sys.exit()", 0), ("1 / 0", 1), ("return [9]", 0)])
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_a_forked_child_ends_where_it_leaves_the_function(kind, ending, code):
+    rewards = opened(
+        f"""
+        import os, sys
+        {kind} f(prompts, responses):
+            if not (child := os.fork()):
+                {ending}
+            return [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])]
+        """
+    )
+    assert rewards.score(generated(QUESTION, "a")).total.item() == code
+
+
+def test_a_change_of_directory_lasts_only_for_the_function(tmp_path):
+    Path("a/a/a").mkdir(parents=True)
+    Path("mine.py").write_text(
+        "import os\nos.chdir('a')\n"
+        "def f(prompts, responses):\n    os.chdir('a')\n    return [os.getcwd().count('/') - __file__.count('/')]\n"
+    )
+    open_reward("mine.py", type="function", function="f")  # a run imports it twice
+    reward = open_reward("mine.py", type="function", function="f")
+    assert [reward.score(None, ["x"]) for _ in range(2)] == [[1], [2]]
+    assert Path.cwd() == tmp_path
+
+
+def test_a_function_in_a_package_gets_forked_children_too(tmp_path, monkeypatch):
+    Path("start_method.py").write_text(
+        "import multiprocessing\n"
+        "def f(prompts, responses):\n    return [float(multiprocessing.get_start_method() == 'fork')]\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    multiprocessing.set_start_method(None, force=True)
+    assert open_reward(type="function", function="start_method.f").score(None, ["x"]) == [1]
 
 
 TASKS = """

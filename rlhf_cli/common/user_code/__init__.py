@@ -16,6 +16,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
+from rlhf_cli.common.user_code.containment import ending_children
 from rlhf_cli.common.user_code.pinned import compiled, read_source
 from rlhf_cli.errors import ConfigError, Problem
 
@@ -47,9 +48,12 @@ def import_name(file: str | None, dotted_name: str, key: str, name_option: str, 
     module_name, _, name = dotted_name.rpartition(".")
     path = None if file is None else Path(file).expanduser()
     option, what = (f"{key}.{name_option}", module_name) if path is None else (f"{key}.path", str(path))
+    # Only a forked child has a file's module or a nested function. A grader may score another one's failure as 0.
+    multiprocessing.set_start_method("fork", force=True)
     try:
-        module = importlib.import_module(module_name) if path is None else _run_file(path, read_source(path))
-        function = getattr(module, name, None)  # a lazy module imports now
+        with ending_children():
+            module = importlib.import_module(module_name) if path is None else _run_file(path, read_source(path))
+            function = getattr(module, name, None)  # a lazy module imports now
     except SyntaxError as error:
         place = f"{error.filename}:{error.lineno}"
         raise ConfigError(Problem(option, f"{what} is not valid Python: {place}: {error.msg}")) from error
@@ -93,10 +97,8 @@ def import_afresh(path: Path, name: str, key: str) -> Callable[..., Any]:
 def _run_file(path: Path, code: bytes) -> ModuleType:
     """Run a file once per content, since it may load a model."""
     module = ModuleType(f"rlhf_reward_{path.stem}")  # the file may be named like a module of the standard library
-    module.__file__ = str(path)
+    module.__file__ = str(path.absolute())
     sys.modules[module.__name__] = module  # dataclasses and pickle look a module up
-    # Only a forked child has this module. Another would fail to import it, which a grader may take for a score of 0.
-    multiprocessing.set_start_method("fork", force=True)
     folder = str(path.resolve().parent)
     if folder not in sys.path:
         sys.path.append(folder)  # like a script, it may import the files next to it
@@ -128,7 +130,8 @@ def await_all(results: Sequence[Any], on_result: Callable[[], None]) -> list[Any
     async def await_one(result: Any, slots: asyncio.Semaphore) -> tuple[Any, BaseException | None]:
         async with slots:
             try:
-                return (await result if inspect.isawaitable(result) else result), None
+                with ending_children():
+                    return (await result if inspect.isawaitable(result) else result), None
             except (Exception, SystemExit) as error:  # SystemExit would stop the event loop
                 return None, error
             finally:

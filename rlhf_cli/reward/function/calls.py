@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from rlhf_cli.common.user_code import await_all
+from rlhf_cli.common.user_code.containment import ending_children
 from rlhf_cli.common.user_code.watchdog import Interrupted, Watchdog
 from rlhf_cli.distributed.process import StopRequested, fail_rank, must_interrupt, tell_interruption
 from rlhf_cli.errors import RunFailed
@@ -38,7 +39,8 @@ def call_in_time(
     def work() -> list[Any]:
         results = []
         for call in calls:
-            results.append(call())
+            with ending_children():
+                results.append(call())
             watchdog.note_progress()
         watchdog.awaited = results
         return await_all(results, watchdog.note_progress)

@@ -12,6 +12,7 @@ from types import CodeType
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.user_code import code_of, describe_error
+from rlhf_cli.common.user_code.containment import ending_children
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.reward.columns import REFERENCE_COLUMNS
 
@@ -111,7 +112,8 @@ def call_factory(factory: Callable[..., Any], kwargs: Mapping[str, Any], key: st
     _check_names(read_parameters(factory), kwargs, key)
     about = "the function takes no responses, so it was called as a factory, and"
     try:
-        function: Callable[..., Any] = factory(**kwargs)
+        with ending_children():
+            function: Callable[..., Any] = factory(**kwargs)
     except (Exception, SystemExit) as error:
         problem = f"{about} raised {describe_error(error, code_of(factory))}"
         raise ConfigError(Problem(f"{key}.kwargs", problem)) from error

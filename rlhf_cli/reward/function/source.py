@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from rlhf_cli.common.user_code import LoadedFunction, code_of, describe_error, import_name
+from rlhf_cli.common.user_code.containment import own_directory
 from rlhf_cli.common.user_code.pinned import read_source
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
@@ -76,7 +77,12 @@ def check_functions(config: RewardConfig) -> None:
 def _import_function(config: RewardSourceConfig, key: str) -> Any:
     if isinstance(config.function, LoadedFunction):
         return config.function.function
-    return import_name(config.path, str(config.function), key, "function")
+    with own_directory(_module_of(config), is_import=True):
+        return import_name(config.path, str(config.function), key, "function")
+
+
+def _module_of(config: RewardSourceConfig) -> str:
+    return config.path or str(config.function).rpartition(".")[0]
 
 
 def _is_factory(function: Callable[..., Any], config: RewardSourceConfig) -> bool:
@@ -103,9 +109,11 @@ class FunctionSource:
         self.stats = Stats()
         self.columns_seen: set[str] = set()
         self.function = _import_function(config, key)
+        self.module = _module_of(config)
         kwargs = config.kwargs
         if _is_factory(self.function, config):
-            self.function = conventions.call_factory(self.function, kwargs, key)
+            with own_directory(self.module):
+                self.function = conventions.call_factory(self.function, kwargs, key)
             kwargs = {}
         self.code = code_of(self.function)
         self.parameters = conventions.read_parameters(self.function)
@@ -288,7 +296,8 @@ class FunctionSource:
     def _run(self, calls: Sequence[Callable[[], Any]], num_responses: int = 1) -> list[Any]:
         """Make calls that have `num_responses` each."""
         try:
-            return call_in_time(calls, num_responses, self.config.timeout, self._who, self.key)
+            with own_directory(self.module):
+                return call_in_time(calls, num_responses, self.config.timeout, self._who, self.key)
         except Overdue, StopRequested:
             raise
         except (Exception, SystemExit) as error:  # sys.exit() would end the rank as if all were well
