@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import json
 import logging
 import math
@@ -119,20 +120,32 @@ class JsonServer:
         self.responses = 0  # so far, to all threads
         self.was_reached = False
         self.description = str(public(config.url))  # without secrets
-        self.who = f"{what} ({self.description})"
+        self._what = what
+        self._proxy = ""  # HOST:PORT, once a connection has gone there
         self.headers = {
             header: _header_value(variable, f"{key}.headers_env.{header}")
             for header, variable in config.headers_env.items()
         }
 
+    @property
+    def who(self) -> str:
+        route = f", through the proxy {self._proxy}" if self._proxy else ""
+        return f"{self._what} ({self.description}{route})"
+
     @cached_property
     def _client(self) -> httpx2.Client:
-        """It follows no redirects, so the headers reach no other server."""
+        """It follows no redirects, so the headers reach no other server. Raises RunFailed for an unusable proxy."""
         headers = httpx2.Headers(
             {"Content-Type": "application/json", "Accept": "application/json", "User-Agent": f"rlhf-cli/{__version__}"}
         )
         headers.update(self.headers)
-        client = httpx2.Client(headers=headers, timeout=self.timeout, limits=httpx2.Limits(max_connections=None))
+        limits = httpx2.Limits(max_connections=None)
+        # A client with a transport of its own ignores the environment's proxies, but not its certificates.
+        transport = httpx2.HTTPTransport(limits=limits) if _is_loopback(httpx2.URL(self.url).host) else None
+        try:
+            client = httpx2.Client(headers=headers, timeout=self.timeout, limits=limits, transport=transport)
+        except (ImportError, ValueError) as error:
+            raise RunFailed(f"{self.who}: cannot use HTTP_PROXY, HTTPS_PROXY or ALL_PROXY: {error}") from error
         weakref.finalize(self, client.close).atexit = False  # at exit, a request that timed out may still be reading
         return client
 
@@ -212,6 +225,8 @@ class JsonServer:
     def _trace(self, event: str, info: Any) -> None:
         if event.endswith("send_request_headers.started"):
             self.was_reached = True
+        elif event.endswith("connect_tcp.started") and info["host"] != httpx2.URL(self.url).raw_host.decode():
+            self._proxy = f"{info['host']}:{info['port']}"
 
     def _shown(self, content: bytes) -> str:
         return repr(self.hide_secrets(content[: 16 * SHOWN_CHARS].decode("utf-8", "replace"))[:SHOWN_CHARS])
@@ -225,6 +240,15 @@ class JsonServer:
             if len(word) >= MIN_SECRET_CHARS:
                 text = text.replace(word, "***")
         return text
+
+
+def _is_loopback(host: str) -> bool:
+    """Whether a host is this node, which a proxy would take for itself. Servers print 0.0.0.0 as their address."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host.rpartition(".")[2] == "localhost"
+    return address.is_loopback or address.is_unspecified
 
 
 def _error_status(content: bytes) -> int | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import re
 import socket
 import threading
@@ -246,6 +247,29 @@ def test_a_discarded_source_closes_its_connections(server):
         gc.collect()
     port = urlsplit(server.url).port
     assert not [warning for warning in caught if f"raddr=('127.0.0.1', {port})" in str(warning.message)]
+
+
+@pytest.fixture
+def proxy(monkeypatch):
+    proxy = Server()
+    proxy.answers = [(407, "who?")]
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HTTP_PROXY", f"http://me:secret@{urlsplit(proxy.url).netloc}")
+    return proxy
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_a_server_on_loopback_is_reached_without_the_proxy(server, proxy, host):
+    assert score(server.url.replace("127.0.0.1", host), TEXTS[:2]) == [0, 1]
+    assert not proxy.asked
+
+
+def test_other_errors_name_the_proxy(proxy, monkeypatch):
+    message = f"through the proxy {urlsplit(proxy.url).netloc}.*HTTP 407"
+    assert "secret" not in refused("http://judge.test/score", message)
+    monkeypatch.setenv("ALL_PROXY", proxy.url.replace("http://", "gopher://me:secret@"))
+    assert "secret" not in refused("http://judge.test/score", "ALL_PROXY: .*gopher")
 
 
 # --- secrets
