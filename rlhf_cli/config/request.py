@@ -15,7 +15,16 @@ from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.interpolation import resolve
-from rlhf_cli.config.layers import SHARED_ARGUMENTS, STAGE_ARGUMENTS, VARS, Layer, Source, is_same, listed_stages
+from rlhf_cli.config.layers import (
+    BY_STAGE,
+    SHARED_ARGUMENTS,
+    STAGE_ARGUMENTS,
+    VARS,
+    Layer,
+    Source,
+    is_same,
+    listed_stages,
+)
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.owners import misplaced, option_owners, owners_of, skip_warning, training_owners, with_owners_named
 from rlhf_cli.config.presets import layers_of_files
@@ -203,15 +212,19 @@ def _file_arguments(root: str, typed: Iterable[str], search: SearchPath, files: 
 
 
 def owners_in(stage_name: str, arguments: list[str]) -> dict[str, str]:
-    """Return the owners for `with_stage` in a command's messages; none unless its config lists it among others."""
+    """Return the owners for `with_stage` in a command's messages; none unless it needs `stages.NAME` to override.
+
+    That is so if its config lists it among others, or if an argument has this prefix, which outranks any without it.
+    """
     stage = STAGES[stage_name]
-    if not any(word.startswith(CONF) for word in arguments):
+    has_prefix = any(word.lstrip("+~").startswith(f"{BY_STAGE}.{stage.name}.") for word in arguments)
+    if not (has_prefix or any(word.startswith(CONF) for word in arguments)):
         return {}
     try:
         listed = listed_stages(read_request(stage, arguments).layers)
     except ConfigError:  # reported when the config is composed
         return {}
-    return option_owners(stage, listed) if stage in listed and len(listed) > 1 else {}
+    return option_owners(stage, listed) if has_prefix or (stage in listed and len(listed) > 1) else {}
 
 
 def _in_config_dir(conf: str, search: SearchPath) -> Path | None:

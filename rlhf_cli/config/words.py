@@ -22,7 +22,7 @@ from rlhf_cli.config.layers import BY_STAGE, FREE_FORM, VARS, Layer, Source, is_
 from rlhf_cli.config.owners import INPUTS, Skipped, key_of, name_its_stage, option_owners, owners_of, training_owners
 from rlhf_cli.config.recipes import default_choices, group_config, options
 from rlhf_cli.config.search_path import SearchPath
-from rlhf_cli.config.spelling import canonical, conflicts
+from rlhf_cli.config.spelling import canonical
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import STAGES, StageInfo, flatten
 from rlhf_cli.options.schema.bare_paths import with_quoted_paths
@@ -85,9 +85,6 @@ def parse_words(stage: StageInfo, words: list[str], search: SearchPath, listed: 
             problem = _read(stage, word, search, parsed)
         if problem:
             parsed.problems.append(problem)
-    for position in (layers.SHARED_ARGUMENTS, layers.STAGE_ARGUMENTS):
-        together = [layer for layer in parsed.layers if layer.position == position and not layer.is_deletion]
-        parsed.problems += conflicts(stage, {key: value for layer in together for key, value in layer.spelled.items()})
     return parsed
 
 

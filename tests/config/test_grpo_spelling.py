@@ -71,11 +71,13 @@ def test_the_command_line_overrides_a_recipe(tmp_path, in_file, typed):
     assert (composed.problems, composed.config.ppo.num_iterations, composed.config.train.seed) == ([], 9, 9)
 
 
-def test_two_values_in_one_place_are_rejected(tmp_path):
-    for words in (["ppo.kl_coef=0.1", "grpo.kl_coef=0.2"], ["grpo={kl_coef: 0.2}", "+ppo.kl_coef=0.1"]):
-        (problem,) = grpo(*words).problems
-        assert problem.key == "grpo.kl_coef"
-        assert all(part in problem.message for part in ("ppo.kl_coef", "0.1", "0.2"))
+def test_the_later_of_two_arguments_wins():
+    for words in (["ppo.kl_coef=0.1", "grpo.kl_coef=0.2"], ["grpo={kl_coef: 0.1}", "+ppo.kl_coef=0.2"]):
+        composed = grpo(*words)
+        assert (composed.problems, composed.config.ppo.kl_coef) == ([], 0.2)
+
+
+def test_two_values_in_one_file_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match=r"grpo\.alarms\.window: .*ppo\.alarms\.window.* 2 and 1.*own\.yaml"):
         grpo(recipe(tmp_path, "ppo: {alarms: {window: 1}}\ngrpo.alarms.window: 2"))
     with pytest.raises(ConfigError, match=r"ppo: is set twice"):
