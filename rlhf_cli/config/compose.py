@@ -26,7 +26,13 @@ from rlhf_cli.config.request import Draft, merge_request, read_request
 from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import over_run
-from rlhf_cli.config.switches import unread_normalize, unread_options, with_lora_on, without_shared_clip
+from rlhf_cli.config.switches import (
+    unread_normalize,
+    unread_options,
+    with_iterations_of_epochs,
+    with_lora_on,
+    without_shared_clip,
+)
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.block import as_arguments
 from rlhf_cli.options.automatic.composed import PlannedCommand, read_chosen
@@ -164,6 +170,7 @@ def complete(draft: Draft, resumed: Path | None, fresh: Callable[..., Composed])
     of_runs: list[str] = []
     if not draft.is_constructed:
         origin, of_runs = _with_rules(origin, parent)
+    origin = origin._replace(merged=with_iterations_of_epochs(origin.merged))
     if resumed:
         merged, of_runs = over_run(origin, resumed, Source.STORED)
         of_runs += changes_since(resumed, origin.deepspeed_file, merged.values)

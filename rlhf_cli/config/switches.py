@@ -11,7 +11,7 @@ from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.effects import neutral_options
-from rlhf_cli.options.schema.options import Unread
+from rlhf_cli.options.schema.options import AUTO, Unread
 from rlhf_cli.options.schema.reward import RewardConfig
 
 
@@ -29,7 +29,7 @@ LAST_LAYERS = "model.trainable.last_layers"
 CLIP_HIGH = "ppo.clip_range_high"
 NORMALIZE = "reward.normalize"
 CLIP = "reward.clip"
-ITERATIONS = ("ppo.num_iterations", "raft.num_iterations", "distill.num_iterations")
+EPOCHS = "train.epochs"
 # By the start of the options that need them.
 SWITCHES = {
     "lora.": Switch(LORA, "=true (or lora=r16)"),
@@ -41,7 +41,6 @@ SWITCHES = {
     "optim.min_lr_ratio": Switch("optim.schedule", "=linear or cosine", lambda name: name in ("linear", "cosine")),
     "optim.min_warmup_steps": Switch("optim.warmup_ratio", " > 0"),
     "train.early_stopping.min_delta": Switch("train.early_stopping.patience", " > 0"),
-    **dict.fromkeys(ITERATIONS, Switch("train.epochs", "=null", lambda epochs: epochs is None)),
     "generation.num_prompts": Switch("generation.prompts", "=[]", lambda prompts: not prompts),
     CLIP_HIGH: Switch("ppo.loss", "=clip", lambda loss: loss == "clip"),
     "logging.wandb_project": Switch("logging.wandb", "=true"),
@@ -61,6 +60,16 @@ def with_lora_on(merged: Merged) -> tuple[Merged, list[str]]:
         return merged, []
     note = f"LoRA is on, since {keys[0]} is set; lora=none turns it off"
     return merged.with_options({LORA: True}, min(map(merged.source, keys))), [note]
+
+
+def with_iterations_of_epochs(merged: Merged) -> Merged:
+    """Let train.epochs replace the default number of iterations, and that of an earlier file. Any other is a limit."""
+    key = f"{merged.stage.stage}.num_iterations"
+    if not merged.stage.iterates or option_in(merged.values, EPOCHS) is None:
+        return merged
+    source = merged.source(key)
+    is_earlier = source is Source.DEFAULT or merged.position(key) < merged.position(EPOCHS)
+    return merged.with_options({key: AUTO}, Source.RULE) if is_earlier and source < Source.ARGUMENT else merged
 
 
 def unread_options(merged: Merged, is_lenient: bool, is_resumed: bool) -> tuple[list[Problem], list[Problem]]:

@@ -29,18 +29,18 @@ from rlhf_cli.store.layout import CHECKPOINTS, LOOP_STATE, METRICS, RUN_CONFIG
 
 Values = dict[str, Any]
 
-MANIFEST_VERSION = 3
+MANIFEST_VERSION = 4
 
 
-def is_current(manifest: Mapping[str, Any]) -> bool:
-    """Return whether a manifest needs no step that depends on its release. Neither does a missing one."""
-    version = manifest.get("schema_version")
-    return not isinstance(version, int) or version >= MANIFEST_VERSION
+def is_current(manifest: Mapping[str, Any], version: int = MANIFEST_VERSION) -> bool:
+    """Return whether a manifest has this format or a later one, and so needs none of its steps. A missing one has."""
+    stored = manifest.get("schema_version")
+    return not isinstance(stored, int) or stored >= version
 
 
 def _started_before(manifest: Mapping[str, Any], release: str) -> bool:
     """`release` is 0.3.0 or later, since the earlier ones cannot be told apart."""
-    return not is_current(manifest) and _numbers(manifest.get("started_by")) < _numbers(release)
+    return not is_current(manifest, 3) and _numbers(manifest.get("started_by")) < _numbers(release)
 
 
 def _written_before(manifest: Mapping[str, Any], release: str) -> bool:
@@ -73,7 +73,7 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     manifest = dict(stored)
     manifest |= {key: {} for key in MAPPINGS if manifest.get(key) is None}
     manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
-    if is_current(manifest):
+    if is_current(manifest, 3):
         return manifest
     if manifest.get("stage") == "generate" and "measured_on" in manifest["derived"]:
         manifest["derived"] = _with_policy_limit(manifest["derived"])
@@ -258,7 +258,9 @@ def upgrade_config(stored: Mapping[str, Any], manifest: Mapping[str, Any], run_d
     schema = STAGES[stored["stage"]].config
     values = with_newer_options(schema, without_options(stored, REMOVED_OPTIONS))
     values = with_options(values, {key: new for key, old, new in REPLACED_VALUES if option_in(values, key) == old})
-    values = with_options(values, _todays_limits(stored, None if is_current(manifest) else run_dir))
+    values = with_options(values, _todays_limits(stored, None if is_current(manifest, 3) else run_dir))
+    if not is_current(manifest, 4) and STAGES[stored["stage"]].iterates and option_in(values, "train.epochs"):
+        values = with_options(values, {f"{stored['stage']}.num_iterations": AUTO})  # it was stored and ignored
     if _written_before(manifest, "0.9.0") and option_in(values, "train.keep_checkpoints") == 2:
         values = with_options(values, {"train.keep_checkpoints": AUTO})  # the default, which meant the same
     for source in _entries(option_in(values, "reward.sources")):

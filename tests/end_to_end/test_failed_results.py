@@ -105,8 +105,11 @@ def test_a_run_without_a_gradient_fails_and_continues_to_a_late_success(inputs, 
     late = "[float(trainer_state.global_step >= 8 and i % 2) for i in range(len(completions))]"
     (tmp_path / "late.py").write_text(f"def score(completions, trainer_state, **_):\n    return {late}\n")
     source = f"{{type: function, path: {tmp_path}/late.py, function: score}}"
-    assert cli.main(rl_command(inputs, "grpo", source, 8, tmp_path / "run")) == 3
-    assert "ppo.num_iterations=" in read_manifest(tmp_path / "run")["failure"]
+    command = [word.replace("ppo.", "grpo.") for word in rl_command(inputs, "grpo", source, 8, tmp_path / "run")]
+    command.append("train.epochs=9")
+    assert cli.main(command) == 3
+    advised = read_manifest(tmp_path / "run")["failure"].partition("in the same run_dir: ")[2].split()
     copy = shutil.copytree(tmp_path / "run", tmp_path / "copy")
     assert cli.main(["ppo", f"run_dir={copy}", "resume=keep"]) == 0
-    assert cli.main(rl_command(inputs, "grpo", source, 10, tmp_path / "run")) == 0
+    assert cli.main([*command, *advised]) == 0
+    assert f"ppo.num_iterations={read_manifest(tmp_path / 'run')['metrics']['iterations']:.0f}" in advised

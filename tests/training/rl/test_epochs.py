@@ -6,6 +6,7 @@ import pytest
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.store.upgrade import MANIFEST_VERSION, upgrade_config
 from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.run.advice import length_in_iterations
 from tests.support.rl_cases import Runs, rows, said
@@ -30,6 +31,10 @@ def config_of(stage, words, **more):
         ("raft", "train.epochs=2 raft.batch_size=8 raft.top_fraction=0.25 raft.strategy=top", 48, 3),
         ("distill", "train.epochs=0.5 distill.batch_size=10", 100, 5),
         ("ppo", "ppo.num_iterations=7", 1000, 7),
+        ("grpo", "train.epochs=1 grpo.num_iterations=2 grpo.rollout_batch_size=8 grpo.samples_per_prompt=8", 6, 2),
+        ("ppo", "ppo.num_iterations=100 stages.ppo.train.epochs=1 ppo.rollout_batch_size=1", 500, 100),
+        ("ppo", "ppo.num_iterations=100 train.epochs=1 ppo.rollout_batch_size=1", 50, 50),
+        ("grpo", "conf=qwen3_8b train.epochs=1 grpo.rollout_batch_size=64 grpo.samples_per_prompt=8", 8000, 1000),
     ],
 )
 def test_epochs_become_iterations(stage, words, num_prompts, expected):
@@ -45,6 +50,8 @@ def test_a_run_says_how_many_prompts_it_takes():
 def test_advice_lengthens_a_run_by_the_option_that_decides():
     config = with_epochs(config_of("grpo", "train.epochs=1.5"), 100_000)
     assert length_in_iterations(config).longer == "train.epochs=3"
+    config = with_epochs(config_of("grpo", "train.epochs=1.5 grpo.num_iterations=50"), 100_000)
+    assert length_in_iterations(config).longer == "train.epochs=3 ppo.num_iterations=100"
 
 
 @pytest.mark.parametrize(
@@ -65,11 +72,24 @@ def test_epochs_that_are_shared_with_a_supervised_stage_are_its_own(tmp_path, st
     assert config_of(stage, f"conf={tmp_path}/chain.yaml {words}", chain=chain).train.epochs == expected
 
 
-def test_iterations_that_a_file_would_override_are_rejected(tmp_path):
-    (tmp_path / "run.yaml").write_text("train: {epochs: 3}\n")
-    (problem,) = compose_stage("grpo", [f"conf={tmp_path}/run.yaml", "grpo.num_iterations=5"]).problems
-    assert problem.key == "grpo.num_iterations"
-    assert "train.epochs=null" in problem.message
+@pytest.mark.parametrize(
+    ("text", "words", "expected"),
+    [
+        ("train: {epochs: 3}", "ppo.num_iterations=5", 5),
+        ("{train: {epochs: 3}, ppo: {num_iterations: 5}}", "", 5),
+        ("ppo: {num_iterations: 5}", "train.epochs=3", 300),
+    ],
+)
+def test_iterations_are_a_limit_unless_they_come_before_the_epochs(tmp_path, text, words, expected):
+    (tmp_path / "run.yaml").write_text(text)
+    config = config_of("ppo", f"conf={tmp_path}/run.yaml ppo.rollout_batch_size=1 {words}")
+    assert with_epochs(config, 100).iterations.num_iterations == expected
+
+
+@pytest.mark.parametrize(("version", "expected"), [(3, "auto"), (MANIFEST_VERSION, 100)])
+def test_iterations_that_a_stored_run_has_ignored_do_not_limit_it(tmp_path, version, expected):
+    stored = compose_stage("ppo", ["train.epochs=1", "ppo.num_iterations=100"]).values
+    assert upgrade_config(stored, {"schema_version": version}, tmp_path)["ppo"]["num_iterations"] == expected
 
 
 def test_each_epoch_takes_every_prompt_once_and_more_epochs_extend_the_run(tmp_path, run_on_ranks):

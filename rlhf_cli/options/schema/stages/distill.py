@@ -7,7 +7,7 @@ from typing import Literal
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.data import PromptDataConfig
 from rlhf_cli.options.schema.model import LoadedModelConfig
-from rlhf_cli.options.schema.options import Options, opt, section, unread
+from rlhf_cli.options.schema.options import IntOrAuto, Options, opt, section, unread
 from rlhf_cli.options.schema.reward import RlRewardConfig
 from rlhf_cli.options.schema.sections import PolicyOptimConfig
 from rlhf_cli.options.schema.stages.base import BatchPlan
@@ -21,7 +21,7 @@ from rlhf_cli.options.schema.stages.info import (
     StageInfo,
     When,
 )
-from rlhf_cli.options.schema.stages.rl import UNSCORED, IterationPlan, ModelPlan, RlConfig
+from rlhf_cli.options.schema.stages.rl import UNSCORED, IterationPlan, ModelPlan, RlConfig, iterations_option
 
 
 @dataclass
@@ -47,7 +47,7 @@ class DistillMethodConfig(Options):
     responses: Literal["student", "data"] = opt(
         "student", "train on responses that the student generates (on-policy), or on those in data.path"
     )
-    num_iterations: int = opt(100, "number of iterations; each trains once on a batch of responses", ge=1, extends=True)
+    num_iterations: IntOrAuto = iterations_option(100, "number of iterations; each trains once on a batch of responses")
     batch_size: int = opt(64, "responses per iteration, over all ranks", ge=1)
     num_mini_batches: int = opt(1, "optimizer steps per iteration", ge=1)
     frozen: Literal["auto", "keep", "shard", "offload"] = opt(

@@ -10,7 +10,14 @@ from rlhf_cli.options.schema.reward import MOMENTS_HELP, RlRewardConfig, RuleCon
 from rlhf_cli.options.schema.sections import SupervisedOptimConfig
 from rlhf_cli.options.schema.stages.base import BatchPlan
 from rlhf_cli.options.schema.stages.info import INPUT_OPTIONS, RL_OPTIONS, RL_PANELS, Panel, StageInfo, When
-from rlhf_cli.options.schema.stages.rl import UNSCORED, IterationPlan, ModelPlan, RlTrainConfig, SelectionPlan
+from rlhf_cli.options.schema.stages.rl import (
+    UNSCORED,
+    IterationPlan,
+    ModelPlan,
+    RlTrainConfig,
+    SelectionPlan,
+    iterations_option,
+)
 from rlhf_cli.options.schema.stages.rl_maximizing import PROPORTIONAL_HELP, RewardMaximizingConfig, RlMethodConfig
 
 WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number: 0.142857 is meant as 1/7
@@ -20,7 +27,7 @@ WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number:
 class RaftMethodConfig(RlMethodConfig):
     """Reward-ranked fine-tuning (arXiv 2304.06767): generate K responses, train on the best of them, repeat."""
 
-    num_iterations: int = opt(20, "number of rounds of generating, ranking and fine-tuning", ge=1, extends=True)
+    num_iterations: IntOrAuto = iterations_option(20, "number of rounds of generating, ranking and fine-tuning")
     batch_size: int = opt(256, "responses selected per iteration, over all ranks", ge=1)
     top_fraction: float = opt(
         0.125, "fraction of the responses that is selected; K = keep / top_fraction must be an integer", gt=0, le=1

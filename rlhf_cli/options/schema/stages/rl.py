@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.alarms import AlarmConfig
@@ -55,12 +55,21 @@ class PtxConfig(Options):
             yield from unread(self.data, (), "ppo.ptx.coef > 0", "data.")
 
 
+def iterations_option(default: int, help: str) -> Any:
+    """Declare a stage's num_iterations."""
+    automatic = f"auto = as many as train.epochs takes, or else {default}"
+    return opt(default, f"{help}; {automatic}", auto=UnsetInt(default), ge=1, extends=True)
+
+
 @dataclass
 class RlTrainConfig(ParallelConfig):
     """Micro-batches, evaluation and checkpoint intervals of PPO and RAFT."""
 
     epochs: float | None = opt(
-        None, "passes over the training prompts; overrides the stage's num_iterations", gt=0, extends=True
+        None,
+        "passes over the training prompts; num_iterations limits them if you set it beside or after this option",
+        gt=0,
+        extends=True,
     )
     micro_batch_size: IntOrAuto = opt(
         UnsetInt(8),

@@ -6,9 +6,9 @@ from typing import Literal
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema.alarms import AlarmConfig
-from rlhf_cli.options.schema.options import Options, opt, section, unread
+from rlhf_cli.options.schema.options import IntOrAuto, Options, opt, section, unread
 from rlhf_cli.options.schema.reward import ScorePlan, source_names
-from rlhf_cli.options.schema.stages.rl import ModelPlan, RlConfig
+from rlhf_cli.options.schema.stages.rl import ModelPlan, RlConfig, iterations_option
 
 PROPORTIONAL_HELP = (
     "proportional: multiply kl_coef by KL / allowance, but at most by 4, while the KL exceeds an allowance of 6 nats"
@@ -20,8 +20,8 @@ PROPORTIONAL_HELP = (
 class RlMethodConfig(Options):
     """Options that PPO and RAFT share: iterations, the reference model and alarms."""
 
-    num_iterations: int = opt(
-        100, "number of iterations; each generates a batch of responses and trains on it", ge=1, extends=True
+    num_iterations: IntOrAuto = iterations_option(
+        100, "number of iterations; each generates a batch of responses and trains on it"
     )
     sharing: Literal["separate", "hydra"] = opt(
         "separate",

@@ -6,14 +6,20 @@ import math
 
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.edits import with_values
+from rlhf_cli.options.schema.options import LimitedIterations, Unset
 
 
 def with_epochs[ConfigT: RlConfig](config: ConfigT, num_prompts: int) -> ConfigT:
-    """Return the config with the iterations that train.epochs takes on this many prompts, if that is set."""
-    if config.train.epochs is None:
-        return config
-    needed = round(config.train.epochs * num_prompts / config.iterations.num_prompts, 6)  # 0.1 * 30 exceeds 3
-    return with_values(config, {f"{config.stage}.num_iterations": max(1, math.ceil(needed))})
+    """Return the config with the iterations that train.epochs takes on this many prompts, up to those that are set."""
+    limit = config.iterations.num_iterations
+    count = int(limit)
+    if config.train.epochs is not None:
+        needed = round(config.train.epochs * num_prompts / config.iterations.num_prompts, 6)  # 0.1 * 30 exceeds 3
+        count = max(1, math.ceil(needed))
+        if not isinstance(limit, Unset):
+            count = LimitedIterations(min(count, limit))
+            count.limit = limit
+    return with_values(config, {f"{config.stage}.num_iterations": count})
 
 
 def describe_epochs(config: RlConfig, num_prompts: int) -> str:
@@ -23,4 +29,5 @@ def describe_epochs(config: RlConfig, num_prompts: int) -> str:
     run = f"the run takes {plan.num_iterations:,} x {plan.num_prompts:,} prompts"
     if num_taken >= num_prompts:
         return f"{run}, which is {num_taken / num_prompts:,.1f} epochs of {num_prompts:,}"
-    return f"{run}, which is {num_taken / num_prompts:.1%} of {num_prompts:,}; train.epochs=1 takes all"
+    advice = f"train.epochs=1 {config.stage}.num_iterations=auto takes all"
+    return f"{run}, which is {num_taken / num_prompts:.1%} of {num_prompts:,}; {advice}"
