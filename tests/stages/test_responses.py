@@ -390,7 +390,7 @@ def test_missing_verdicts_are_not_ties_and_are_requested_again(run_on_ranks: Any
     """On two ranks. The raters' data has three preferences, of which the judge shares two."""
 
     def refusing(question: dict[str, Any]) -> Any:
-        return (400, "too long") if "floor" in question["messages"][0]["content"] else longer(question)
+        return (400, "too long") if PROMPTS[1] in question["messages"][0]["content"] else longer(question)
 
     server = Server()
     server.answers = [refusing]
