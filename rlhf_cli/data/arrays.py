@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import pairwise
-from typing import NamedTuple
+from itertools import compress, pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from rlhf_cli.data.images import Images
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
+
+OF_GROUPS = ("margins", "labels", "row_numbers", "sources", "lines")  # columns that only `ComparisonRows` have
 
 
 class Tokens(NamedTuple):
@@ -51,6 +53,10 @@ class TokenRows:
 
     def images_of(self, index: int) -> Images:
         return () if self.images is None else self.images[index]
+
+    def select(self, mask: np.ndarray) -> TokenRows:
+        """A copy of the sequences in `mask` (N,)."""
+        return _select(self, mask, mask, row_digests=self.row_digests[mask])
 
     def num_trained(self, rows: Iterable[int]) -> int:
         """Trained tokens of these sequences together, which is the number of targets that `collate` makes of them."""
@@ -128,7 +134,6 @@ class ComparisonRows:
         """Groups start to end - 1, as rows of their own."""
         groups = self.groups[start : end + 1]
         first, last = int(groups[0]), int(groups[-1])
-        of_groups = ("margins", "labels", "row_numbers", "sources", "repeats", "lines")
         return replace(
             self,
             offsets=self.offsets[first : last + 1],
@@ -137,8 +142,15 @@ class ComparisonRows:
             sequence_digests=self.sequence_digests[first:last],
             images=None if self.images is None else self.images[start:end],
             weights=None if self.weights is None else self.weights[start:end],
-            **{name: getattr(self, name)[start:end] for name in of_groups},
+            **{name: getattr(self, name)[start:end] for name in ("repeats", *OF_GROUPS)},
         )
+
+    def select(self, mask: np.ndarray) -> ComparisonRows:
+        """A copy of the groups in `mask` (G,)."""
+        sequences = mask[self.owners]
+        columns = {name: getattr(self, name)[mask] for name in OF_GROUPS}
+        columns |= {name: getattr(self, name)[sequences] for name in ("ranks", "sequence_digests")}
+        return _select(self, mask, sequences, groups=np.append(0, np.cumsum(self.counts[mask])), **columns)
 
     def place(self, group: int) -> dict[str, str | int]:
         """Where a row comes from: an entry of data.path, and the number of its line (or row) in the file."""
@@ -197,6 +209,21 @@ class ComparisonRows:
     def lengths_sharing(self, starts: np.ndarray) -> np.ndarray:
         """(G,) tokens of each group when its first `starts` (G,) tokens are counted once."""
         return np.add.reduceat(self.lengths, self.groups[:-1]) - (self.counts - 1) * starts
+
+
+def _select[T: (TokenRows, ComparisonRows)](rows: T, mask: np.ndarray, sequences: np.ndarray, **columns: Any) -> T:
+    tokens = rows.offsets[0] + np.flatnonzero(np.repeat(sequences, rows.lengths))
+    images = None if rows.images is None else list(compress(rows.images, mask))
+    return replace(
+        rows,
+        input_ids=rows.input_ids[tokens],
+        trained=rows.trained[tokens],
+        offsets=np.append(0, np.cumsum(rows.lengths[sequences])),
+        repeats=rows.repeats[mask],
+        images=images if images and any(images) else None,
+        weights=None if rows.weights is None else rows.weights[mask],
+        **columns,
+    )
 
 
 def response_start(trained: np.ndarray) -> int:

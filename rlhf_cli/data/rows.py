@@ -446,8 +446,11 @@ def row_digest(row: TrainingRow) -> int:
         parts += [f"no loss on {number}" for number, message in enumerate(row.messages) if message.train is False]
         for number, message in enumerate(row.messages):
             parts += [f"image {image.digest} in {number} at {offset}" for offset, image in message.images]
-    canonical = "".join(f"{len(part)}:{part}" for part in parts)  # lengths keep ("a", "bc") and ("ab", "c") apart
-    return int.from_bytes(blake2b(canonical.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "little")
+    return text_digest("".join(f"{len(part)}:{part}" for part in parts))  # lengths keep ("a", "bc") from ("ab", "c")
+
+
+def text_digest(text: str) -> int:
+    return int.from_bytes(blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "little")
 
 
 def is_trained(message: Message) -> bool:

@@ -8,6 +8,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.data.parse.fields import as_text
+from rlhf_cli.data.rows import text_digest
 from rlhf_cli.options.schema.options import public
 
 if TYPE_CHECKING:  # it imports numpy, which the CLI process avoids
@@ -24,6 +25,10 @@ Columns = Mapping[str, Any]
 def label_in(columns: Columns, name: str) -> str:
     """A row's value of a subset column; "" if it has none."""
     return (as_text(columns.get(name)) or "").strip()
+
+
+def subset_digest(columns: Columns) -> int:
+    return text_digest(repr([columns.get(name) for name in (BENCHMARK_COLUMN, *SUBSET_COLUMNS)]))
 
 
 def dividing_column(

@@ -18,7 +18,6 @@ class Conventions(TypedDict, total=False):
     drops_marks: bool  # the template `none` joins the turns of a transcript without their marks
     joins_messages: bool  # a model without a chat template does not get one
     has_untyped_cells: bool  # its code has got a table's cells as both text and values, until data.cell_types is set
-    trains_on_held_out: bool  # evaluation rows that are also in its training data stay there
     shares_template: bool  # its teacher reads prompts in the student's chat template
     lacks_data_record: bool  # it has started without data.json
 

@@ -92,8 +92,6 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
         manifest["derived"] = _unrecorded_values(run_dir) | manifest["derived"]
     if _started_before(manifest, "0.9.0"):
         manifest["conventions"] = _conventions(manifest)
-    if _started_before(manifest, "0.11.0"):
-        manifest["conventions"] = manifest.get("conventions", {}) | {"trains_on_held_out": True}
     if _started_before(manifest, "0.11.0") and option_in(_stored_config(run_dir), "data.cell_types") == AUTO:
         manifest["conventions"] = manifest.get("conventions", {}) | {"has_untyped_cells": True}
     if _started_before(manifest, "0.11.0") and manifest.get("stage") == "distill":

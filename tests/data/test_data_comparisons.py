@@ -12,7 +12,7 @@ import pytest
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.prepare import parallel
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
-from rlhf_cli.data.prepare.held_out import held_out_prompts
+from rlhf_cli.data.prepare.held_out import KEYS, held_out_rows
 from rlhf_cli.data.prepare.labels import label_order, stratified_draw
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
@@ -303,8 +303,9 @@ def test_by_default_a_sample_of_whole_prompts_is_held_out(run: Run) -> None:
 
 @pytest.mark.parametrize(("num_rows", "num_held_out"), [(200, 40), (700, 100), (2000, 200), (100_000, 2000)])
 def test_the_size_of_the_default_split(num_rows: int, num_held_out: int) -> None:
-    auto = ComparisonDataConfig().validation_split_percentage
-    assert len(held_out_prompts(range(num_rows), auto, seed=0)) == num_held_out
+    keys = np.zeros(num_rows, KEYS)
+    keys[["prompt", "row"]] = np.arange(num_rows)
+    assert held_out_rows(keys, ComparisonDataConfig(), by_row=False).sum() == num_held_out
 
 
 def test_by_default_one_prompt_or_labelled_texts_are_split_too(run: Run) -> None:

@@ -186,8 +186,8 @@ def test_nothing_left_lists_the_reasons(run: Run) -> None:
     limits = "Check data.max_length=8, data.overlong=drop$"
     with pytest.raises(DataError, match=rf"left to train on; of 2 rows empty: 1, overlong: 1. {limits}"):
         run([LONG, ""], max_length=8, overlong="drop")
-    with pytest.raises(DataError, match=r"left to evaluate on; of 2 rows overlong: 1.*data\.validation_split_perc"):
-        run(["x", LONG], validation_split_percentage=1, max_length=8, overlong="drop")
+    with pytest.raises(DataError, match=r"left to evaluate on; of 1 rows overlong: 1.*data\.max_length"):
+        run(["x"], eval_rows=[LONG], max_length=8, overlong="drop")
 
 
 # --- the cache

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from rlhf_cli.data.mismatches import Mismatches
-from rlhf_cli.data.prepare.feedback import choose_held_out, label_totals, prepare_feedback, report_labels
+from rlhf_cli.data.prepare.feedback import label_totals, prepare_feedback, report_labels
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import FeedbackDataConfig
@@ -14,8 +14,6 @@ from tests.support.data_tokenizers import byte_bpe
 from tests.support.stage_cases import write_rows
 
 TOKENIZER = byte_bpe()
-GOOD = (0.0,)
-BAD = (1.0,)
 
 
 @pytest.fixture
@@ -121,14 +119,18 @@ def test_pairs_that_the_file_has_split_are_held_out_together(read):
     assert responses(held_out) == [("c4", True), ("r4", False)]
 
 
-def test_both_labels_are_held_out_from_a_sorted_file():
-    assert choose_held_out([(i, GOOD if i < 20 else BAD) for i in range(30)], 10) == {18, 19, 29}
+def held_out_lines(read, rows):
+    rows = [{"prompt": f"q{prompt}", "response": f"a{i}", "label": label} for i, (prompt, label) in enumerate(rows)]
+    return read(rows, validation_split_percentage=10).eval.lines.tolist()
 
 
-def test_a_frequent_prompt_is_not_held_out_unless_it_is_the_only_one():
-    rows = [(min(i, 4), (GOOD, BAD)[i % 2]) for i in range(20)]
-    assert choose_held_out(rows, 10) == {2, 3}
-    assert choose_held_out([(0, labels) for _, labels in rows], 10) == {18, 19}
+def test_both_labels_are_held_out_from_a_sorted_file(read):
+    assert held_out_lines(read, [(i, i < 20) for i in range(30)]) == [19, 20, 30]
+
+
+@pytest.mark.parametrize("last_prompt", [0, 4])
+def test_a_frequent_prompt_is_divided(read, last_prompt):
+    assert held_out_lines(read, [(min(i, last_prompt), i % 2 == 0) for i in range(20)]) == [19, 20]
 
 
 def test_a_response_that_truncation_removes_is_dropped(read):

@@ -145,9 +145,9 @@ def test_a_bad_weight_is_a_bad_row(prepare, weight):
         prepare("dpo", [pairs([1])[0] | {"ratio": weight}], columns={"weight": "ratio"})
 
 
-def test_weighted_rows_that_are_all_held_out_leave_nothing_to_train_on(prepare):
-    with pytest.raises(DataError, match="nothing is left to train on"):
-        prepare("dpo", [pairs([1])[0] | {"ratio": 1}], columns={"weight": "ratio"}, validation_split_percentage=50)
+def test_a_single_weighted_row_is_not_held_out(prepare):
+    data = prepare("dpo", [pairs([1])[0] | {"ratio": 2}], columns={"weight": "ratio"}, validation_split_percentage=50)
+    assert (data.train.weights.tolist(), data.eval) == ([2], None)
 
 
 def test_other_stages_pass_a_mapped_weight_on_as_a_column(prepare):

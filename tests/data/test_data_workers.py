@@ -74,12 +74,6 @@ def test_the_main_process_parses_only_the_first_row_of_each_worker_and_the_bad_o
     assert len(parsed_places) <= 3 + 1
 
 
-def test_a_reward_model_parses_its_rows_once(tmp_path, parsed_places):
-    data = ComparisonDataConfig(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, PAIRS))
-    assert len(comparisons.prepare_comparisons(data, TOKENIZER, "digest", NO_SYSTEM, str).eval) == 12
-    assert [line for line in parsed_places if line > 1] == list(range(2, 61))
-
-
 @pytest.mark.parametrize(("config", "read"), [(DataConfig, prepare_text), (FeedbackDataConfig, prepare_feedback)])
 def test_a_rejected_pair_does_not_hide_a_column_of_later_rows(config, read, tmp_path):
     pair = {"chosen": "yes", "rejected": "no"}

@@ -136,7 +136,7 @@ def test_rows_that_ask_nothing(run: Run) -> None:
     with pytest.raises(DataError, match=r"left; of 3 rows overlong: 2, empty: 1. Check data.max_p"):
         run(["a b c", "d e f", ""], max_prompt_length=1)
     with pytest.raises(DataError, match="no prompt is left to evaluate on"):
-        run(["a", LONG], max_prompt_length=9, validation_split_percentage=50)
+        run(["a"], eval_rows=[LONG], max_prompt_length=9)
 
 
 def test_prompts_cut_from_a_text(run: Run, tmp_path: Path) -> None:

@@ -330,11 +330,13 @@ def test_template_arguments_are_no_difference_between_templates(dry_run, tmp_pat
     assert "nothing was started" in dry_run(*words, "distill.responses=data")
 
 
-def test_held_out_rows_are_not_trained_on(run, root, tmp_path):
+def test_trained_rows_are_not_evaluated(run, root, tmp_path):
     held_out = tmp_path / "held_out.jsonl"
-    held_out.write_text((root / "data.jsonl").read_text().splitlines()[0])
+    new = {"messages": [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]}
+    held_out.write_text((root / "data.jsonl").read_text().splitlines()[0] + "\n" + json.dumps(new))
     run("distill.responses=data", f"data.eval_path={held_out}", "distill.num_iterations=1")
-    assert np.load(tmp_path / "run/eval_rows.npy")[0] not in np.load(tmp_path / "run/train_rows.npy")
+    (evaluated,) = np.load(tmp_path / "run/eval_rows.npy")
+    assert evaluated not in np.load(tmp_path / "run/train_rows.npy")
 
 
 def test_an_environments_own_reward_needs_no_held_out_prompts(root):

@@ -134,7 +134,7 @@ def test_a_planted_preference_is_learnt_and_told_rightly(train: Any, policy: Pat
 
 def test_the_error_of_the_accuracy_counts_prompts(train, policy, pairs, tmp_path):
     by_prompt = {row["prompt"]: row for row in map(json.loads, pairs.read_text().splitlines())}
-    rows = list(by_prompt.values())[:12]
+    rows = [row | {"prompt": f"the {row['prompt']}"} for row in list(by_prompt.values())[:12]]
     rows[:4] = [row | {"chosen": row["rejected"], "rejected": row["chosen"]} for row in rows[:4]]
     held_out = write_rows(tmp_path / "held_out.jsonl", rows * 4)
     run_dir = train("run", given(policy, pairs, data__eval_path=held_out, data__validation_split_percentage=0))

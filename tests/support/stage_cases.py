@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import torch
 
 from rlhf_cli.config.compose import compose_stage
@@ -142,10 +143,14 @@ def compose(stage: str, words: tuple[str, ...]) -> Any:
 
 
 def _evaluating_on_training_rows(config: Any) -> AbstractContextManager[Any]:
-    """A case that names one file for both compares training and evaluation with one reference, so no row is removed."""
+    """A case that names one file for both compares training and evaluation with one reference, so no row is dropped."""
     path = getattr(config.data, "eval_path", None)
     is_same = path is not None and path == config.data.path
-    return mock.patch.object(overlap, "keeps_overlap", return_value=True) if is_same else nullcontext()
+
+    def none_trained(data: Any, prepared: Any) -> np.ndarray:
+        return np.zeros(len(prepared.eval), np.bool_)
+
+    return mock.patch.object(overlap, "trained_eval_rows", none_trained) if is_same else nullcontext()
 
 
 def run_stage(

@@ -18,14 +18,7 @@ from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import answer_rows, describe_formats
 from rlhf_cli.data.prepare.cache import Columns
 from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, shown, weight_column
-from rlhf_cli.data.prepare.held_out import (
-    has_few_prompts,
-    held_out_prompts,
-    percentage_for,
-    prompt_key,
-    row_key,
-    split_mixture,
-)
+from rlhf_cli.data.prepare.held_out import is_frequent, percentage_for, split_examples
 from rlhf_cli.data.prepare.images import image_columns
 from rlhf_cli.data.prepare.labels import (
     Spellings,
@@ -35,9 +28,8 @@ from rlhf_cli.data.prepare.labels import (
     report_labels,
     stratified_draw,
 )
-from rlhf_cli.data.prepare.parallel import Encode, Tokenization, cuts_images, exceeds, only_parsing
+from rlhf_cli.data.prepare.parallel import Encode, Tokenization, cuts_images, exceeds
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
-from rlhf_cli.data.prepare.spool import spooled
 from rlhf_cli.data.prepare.summary import Report, nothing_left
 from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
@@ -52,7 +44,6 @@ from rlhf_cli.data.render.tokenize import OVERLONG, Purpose, make_encoder
 from rlhf_cli.data.rows import LabelledRow, PairRow, ParsedRow, RankedRow, RowError, TextRow, is_blank
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import ComparisonDataConfig, PreferenceDataConfig
-from rlhf_cli.options.schema.options import Unset
 
 CACHE_VERSION = 3  # of the columns in an entry
 
@@ -114,9 +105,8 @@ def prepare_comparisons(
 ) -> PreparedComparisons:
     """Read, tokenize and cache the data, or open it from the cache.
 
-    Of pairs and rankings, the last `data.validation_split_percentage` are for evaluation; for a reward model see
-    `held_out_prompts`. Of labelled texts, that fraction of each label is, sampled with `data.split_seed`. Which rows
-    these are does not depend on the tokenizer.
+    Of pairs and rankings, `held_out_rows` are for evaluation. Of labelled texts, a fraction of each label is, sampled
+    with `data.split_seed`. Which rows these are does not depend on the tokenizer.
     Raises DataError for rows and files that cannot be used, or if nothing is left to train or to evaluate on.
     """
     purpose: Purpose = "reward" if isinstance(data, ComparisonDataConfig) else "dpo"
@@ -129,7 +119,7 @@ def prepare_comparisons(
             data, [*sources, *eval_sources], encoder, template, report, purpose, score_token=score_token
         )
         examples = both_sides(
-            _split_examples(data, sources, first, spellings, held_out, tokenization.encode, folder.parent),
+            _split_examples(data, sources, first, spellings, held_out, tokenization.encode),
             comparison_examples(data, eval_sources, first, spellings),
         )
         templated = getattr(first, "prompt", None) is not None
@@ -138,13 +128,8 @@ def prepare_comparisons(
             num_last = max(1, len(scored_ending(encoder, template, score_token))) if templated else 1
         chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless, num_last=num_last))
         to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)}, has_images)
-        return {
-            "kind": _kind(first),
-            "labels": labels,
-            "spellings": spellings,
-            "templated": templated,
-            "train_rows": write_tokens(folder, chunks, to_columns, data.validation_split_percentage),
-        }
+        write_tokens(folder, chunks, to_columns)
+        return {"kind": _kind(first), "labels": labels, "spellings": spellings, "templated": templated}
 
     identity = {"comparisons": CACHE_VERSION, "tokenizer": tokenizer_digest, "purpose": purpose}
     if score_token != OWN_TOKEN:  # the digests of stored runs lack it
@@ -205,8 +190,7 @@ def comparison_texts(data: PreferenceDataConfig, template: Template) -> Iterator
     sources = open_sources(data, data.path)
     first = first_row(data, sources)
     _, spellings, held_out = survey_rows(data, sources, open_eval_sources(data), first)
-    read = partial(_split_examples, data, sources, first, spellings, held_out)
-    return shown(read, data.validation_split_percentage, template)
+    return shown(_split_examples(data, sources, first, spellings, held_out), template)
 
 
 # --- rows
@@ -254,33 +238,17 @@ def _split_examples(
     spellings: Spellings,
     held_out: Container[int] | None,
     encode: Encode | None = None,
-    folder: Path | None = None,
 ) -> Iterator[Example]:
-    """Yield the examples of data.path with their sides. `held_out` is from `survey_rows`, `folder` for `spooled`."""
-
-    def last_rows(rows: np.ndarray) -> set[int]:
-        return held_out_prompts(range(len(rows)), data.validation_split_percentage, 0)
-
+    """Yield the examples of data.path with their sides. `held_out` is from `survey_rows`."""
     read = partial(comparison_examples, data, sources, first, spellings)
-    if not isinstance(data, ComparisonDataConfig):
-        yield from split_mixture(data, read, encode)
-    elif held_out is not None or not data.splits_rows or (data.split_by == "row" and not data.splits_each_path):
-        yield from _with_sides(read(encode), held_out)
+    if held_out is not None:
+        for example in read(encode):
+            example.held_out = example.digests[0] in held_out
+            yield example
+    elif isinstance(data, ComparisonDataConfig):
+        yield from split_examples(data, read, encode, by_row=data.split_by == "row", seed=data.split_seed)
     else:
-        with spooled(read(only_parsing(encode)), folder) as read_again:
-            if data.splits_each_path:
-                choose = last_rows if data.split_by == "row" else None
-                yield from split_mixture(data, lambda _: read_again(), seed=data.split_seed, choose=choose)
-            else:
-                yield from _with_sides(read_again(), _held_out_keys(data, read_again))
-
-
-def _with_sides(examples: Iterator[Example], held_out: Container[int] | None) -> Iterator[Example]:
-    """`held_out` has the keys of the rows or prompts to evaluate on. With None, those are the last rows."""
-    for example in examples:
-        if held_out is not None:
-            example.held_out = row_key(example) in held_out or prompt_key(example) in held_out
-        yield example
+        yield from split_examples(data, read, encode)
 
 
 def _kind(row: ParsedRow) -> Kind:
@@ -333,15 +301,6 @@ def survey_rows(
     return Survey()
 
 
-def _held_out_keys(data: ComparisonDataConfig, read: Callable[[], Iterator[Example]]) -> set[int] | None:
-    percentage = data.validation_split_percentage
-    keys = list(map(prompt_key, read()))
-    held_out = set() if has_few_prompts(keys) else held_out_prompts(keys, percentage, data.split_seed)
-    if not held_out and isinstance(percentage, Unset):  # a number takes the last rows instead
-        held_out = held_out_prompts(list(map(row_key, read())), percentage, data.split_seed)
-    return held_out or None
-
-
 def _survey_labels(
     data: ComparisonDataConfig, sources: Sequence[Source], eval_sources: Sequence[Source], first: ParsedRow
 ) -> Survey:
@@ -363,7 +322,11 @@ def _survey_labels(
         )
     num_rows = sum(map(len, texts.values()))
     percentage = percentage_for(data.validation_split_percentage, num_rows, num_rows) if data.splits_rows else 0.0
-    strata = [texts[entry, name] for entry in range(len(sources)) for name in names]
+    digests = np.array(list(chain(*texts.values())), np.uint64)
+    frequent = set(digests[is_frequent(digests)].tolist())  # they could only be held out whole
+    strata = [
+        [text for text in texts[entry, name] if text not in frequent] for entry in range(len(sources)) for name in names
+    ]
     held_out = stratified_draw(strata, percentage, data.split_seed)
     return Survey(names, spellings, held_out)
 
@@ -394,12 +357,10 @@ def comparison_columns(label_numbers: dict[str, int], has_images: bool, examples
     )
 
 
-def comparison_rows(
-    data: PreferenceDataConfig, columns: Columns, start: int, end: int, path_weights: list[float] | None
-) -> ComparisonRows:
+def comparison_rows(data: PreferenceDataConfig, columns: Columns, path_weights: list[float] | None) -> ComparisonRows:
     once = np.ones(len(columns["sources"]), np.int64)
-    rows = ComparisonRows(**columns, repeats=once, paths=tuple(paths_of(data.path)), images=None).part(start, end)
-    if path_weights is None or not len(rows):
+    rows = ComparisonRows(**columns, repeats=once, paths=tuple(paths_of(data.path)), images=None)
+    if path_weights is None:
         return rows
     of_groups = np.add.reduceat(rows.sequence_digests, rows.groups[:-1])  # wraps around
     weights = np.array(path_weights)[rows.sources]

@@ -43,7 +43,7 @@ class Example:
 
     texts: each as supervised fine-tuning reads it; ranks: of each, smaller is better; label: of a text to classify.
     line: of a comparison's row in its file.
-    held_out: whether it is for evaluation, None = if it is one of the last. number: among the examples of all sources;
+    held_out: whether it is for evaluation. number: among the examples of all sources;
     sequences: the tokens of each text, and then what is used of them, none if the example is left out.
     weight: multiplies its loss; None unless data.columns maps one.
     spans: the images in each of the sequences, or empty for a row without images.
@@ -56,7 +56,7 @@ class Example:
     margin: float = 0.0
     label: str | None = None
     line: int = 1
-    held_out: bool | None = None
+    held_out: bool = False
     number: int = 0
     sequences: list[Tokens] = field(default_factory=list)
     spans: list[ImageSpans] = field(default_factory=list)
@@ -355,13 +355,9 @@ def eval_count(total: int, percentage: float) -> int:
     return math.ceil(Fraction(str(float(percentage))) * total / 100)  # exact: 0.1 has no float
 
 
-def shown(read: Callable[[], Iterator[Example]], percentage: float, template: Template) -> Iterator[str]:
-    """The texts of the training side as the model will see them, but for special tokens.
-
-    read: begins to read all examples, here twice, since the last `percentage` of them are for evaluation.
-    """
-    undecided = sum(example.held_out is None for example in read()) if percentage else 0
-    for example in islice(read(), undecided - eval_count(undecided, percentage) if undecided else None):
+def shown(examples: Iterator[Example], template: Template) -> Iterator[str]:
+    """The texts of the training side as the model will see them, but for special tokens."""
+    for example in examples:
         if example.images:
             raise DataError(f"{example.texts[0].source}: has images, which a new tokenizer cannot represent; {IGNORE}")
         for text in () if example.held_out else example.texts:

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -28,16 +29,16 @@ from rlhf_cli.data.prepare.comparisons import (
     fit_sequences,
 )
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count
-from rlhf_cli.data.prepare.held_out import split_mixture
+from rlhf_cli.data.prepare.held_out import last_units, split_examples
 from rlhf_cli.data.prepare.labels import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
-from rlhf_cli.data.prepare.parallel import Encode, Tokenization, only_parsing
+from rlhf_cli.data.prepare.parallel import Encode, Tokenization
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.prepare.text import load_tokens, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG, make_encoder
-from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, is_blank, row_digest
+from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, is_blank
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import FeedbackDataConfig
 
@@ -67,12 +68,14 @@ def prepare_feedback(
     """Read, tokenize and cache the data, or open it from the cache, as `prepare_comparisons` does."""
 
     def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
-        percentage = data.validation_split_percentage
         encoder = make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "dpo")
-        examples = both_sides(_split_examples(data, sources, tokenization.encode), _examples(data, eval_sources))
+        take = last_units if data.samples_rows else last_of_each_label  # `auto` splits as in the other stages
+        own = split_examples(data, partial(_examples, data, sources), tokenization.encode, by_row=False, take=take)
+        examples = both_sides(own, _examples(data, eval_sources))
         chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless))
-        return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}, has_images), percentage)}
+        write_tokens(folder, chunks, partial(comparison_columns, {}, has_images))
+        return {}
 
     identity = {"feedback": CACHE_VERSION, "tokenizer": tokenizer_digest}
     found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, processor)
@@ -106,59 +109,25 @@ def _label_counts(rows: ComparisonRows) -> tuple[int, int]:
     return desirable, int(repeats.sum()) - desirable
 
 
-def choose_held_out(rows: Sequence[tuple[int, tuple[float, ...]]], percentage: float) -> set[int]:
-    """The indices of the rows to evaluate on: about `percentage` of each label, in whole prompts from the end.
-
-    For pairs with distinct prompts these are the last rows, as in other stages. If every prompt has too many responses
-    to be held out, single rows are taken.
-
-    Args:
-        rows: The digest of each row's prompt, and the labels of its responses.
-    """
-    totals = Counter(label for _, labels in rows for label in labels)
+def last_of_each_label(keys: np.ndarray, units: np.ndarray, percentage: float) -> np.ndarray:
+    """A `Take` of about `percentage` of each label. Of pairs with distinct prompts, these are the last rows."""
+    labels = [(DESIRABLE, UNDESIRABLE) if count == 2 else (rank,) for rank, count in keys[["rank", "num_texts"]]]
+    totals = Counter(chain(*labels))
     goals = {label: eval_count(total, percentage) for label, total in totals.items()}
-
-    def take(units: Sequence[list[int]]) -> set[int]:
-        held_out: set[int] = set()
-        taken: Counter[float] = Counter()
-        for unit in units:
-            counts = Counter(label for row in unit for label in rows[row][1])
-            is_needed = any(taken[label] < goals[label] for label in counts)
-            # A label keeps a response to train on, and gets at most about twice its goal.
-            fits = all(taken[label] + n < min(totals[label], 2 * goals[label] + 2) for label, n in counts.items())
-            if is_needed and fits:
-                held_out.update(unit)
-                taken += counts
-        return held_out
-
-    by_prompt = defaultdict(list)
-    for number in reversed(range(len(rows))):
-        by_prompt[rows[number][0]].append(number)
-    return take(list(by_prompt.values())) or take([[number] for number in reversed(range(len(rows)))])
-
-
-def _summary(example: Example) -> tuple[int, tuple[float, ...]]:
-    row = example.texts[0]
-    assert isinstance(row, DialogueRow)
-    return row_digest(replace(row, messages=row.messages[: row.num_context])), example.ranks
-
-
-def _split_examples(data: FeedbackDataConfig, sources: Sequence[Source], encode: Encode) -> Iterator[Example]:
-    """The examples of data.path with their sides. `auto` and mixtures of pairs are split as in the other stages."""
-    percentage = data.validation_split_percentage
-    summaries = list(map(_summary, _examples(data, sources, only_parsing(encode)))) if percentage else []
-
-    def choose(rows: np.ndarray) -> set[int]:
-        return choose_held_out([summaries[row] for row in rows], percentage)
-
-    if data.samples_rows or (data.splits_each_path and percentage):
-        by_label = not data.samples_rows and any(len(labels) != 2 for _, labels in summaries)
-        yield from split_mixture(data, partial(_examples, data, sources), encode, choose=choose if by_label else None)
-        return
-    held_out = choose_held_out(summaries, percentage)
-    for number, example in enumerate(_examples(data, sources, encode)):
-        example.held_out = number in held_out
-        yield example
+    by_unit = defaultdict(list)
+    for row in reversed(range(len(units))):
+        by_unit[units[row]].append(row)
+    is_taken = np.zeros(len(units), np.bool_)
+    taken: Counter[float] = Counter()
+    for rows in by_unit.values():
+        counts = Counter(label for row in rows for label in labels[row])
+        is_needed = any(taken[label] < goals[label] for label in counts)
+        # A label keeps a response to train on, and gets at most about twice its goal.
+        fits = all(taken[label] + n < min(totals[label], 2 * goals[label] + 2) for label, n in counts.items())
+        if is_needed and fits:
+            is_taken[rows] = True
+            taken += counts
+    return is_taken
 
 
 def _examples(data: FeedbackDataConfig, sources: Sequence[Source], encode: Encode | None = None) -> Iterator[Example]:

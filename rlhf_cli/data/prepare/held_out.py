@@ -1,12 +1,12 @@
 """Choose the rows to evaluate on: for a reward model, for a policy, and from each entry of a mixture.
 
-A model scores better on prompts that it was trained on, so rows that share a prompt stay on one side.
+A model scores better on prompts that it was trained on, so rows that share a prompt stay on one side. A frequent prompt
+or row is divided instead, since training must not lose it. Shapes: N rows.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import replace
 
@@ -16,7 +16,8 @@ from rlhf_cli.data.parse.samples import is_sample
 from rlhf_cli.data.prepare.examples import Example, eval_count
 from rlhf_cli.data.prepare.parallel import Encode, only_parsing
 from rlhf_cli.data.read.sources import Source, read_files
-from rlhf_cli.data.rows import DialogueRow, Row, row_digest, split_response
+from rlhf_cli.data.rows import DialogueRow, Row, row_digest, split_response, text_digest
+from rlhf_cli.data.subsets import subset_digest
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
 from rlhf_cli.options.schema import LearningSourceConfig
 from rlhf_cli.options.schema.options import Unset
@@ -28,6 +29,14 @@ MOST_ROWS = 2000
 USUAL_PERCENTAGE = 10.0
 HIGHEST_PERCENTAGE = 20.0
 FEW_PROMPTS = 10  # below this, one or two held-out prompts would say nothing about the others
+MANY_ROWS = 10  # a frequent prompt or row has at least this many, and over FREQUENT_FRACTION of all
+FREQUENT_FRACTION = 0.02
+SORTED_BY_CHANCE = 1e-3  # at most this fraction of shuffled files look sorted by one of DIGESTS
+
+DIGESTS = ("prompt", "row", "label", "subset")  # `row` covers all texts in any order; `label` is the first response
+KEYS = np.dtype([*((name, "<u8") for name in DIGESTS), ("entry", "<i4"), ("rank", "<f8"), ("num_texts", "<i4")])
+# From the KEYS of rows, their units and a percentage to a mask of whole units, taken from the end.
+Take = Callable[[np.ndarray, np.ndarray, float], np.ndarray]
 
 
 def percentage_for(percentage: float, num_rows: int, num_prompts: int) -> float:
@@ -41,114 +50,123 @@ def percentage_for(percentage: float, num_rows: int, num_prompts: int) -> float:
     return math.floor(wanted * 1e6) / 1e6  # since `eval_count` rounds up
 
 
-def row_key(example: Example) -> int:
-    """Return a digest of the row's texts in any order; of a labeled text, its own digest."""
-    return sum(example.digests) % 2**64
-
-
-def prompt_key(example: Example) -> int:
-    """Return a digest of the row's prompt, or its `row_key` if it has none."""
-    text = example.texts[0]
-    if isinstance(text, DialogueRow) and text.num_context:
-        assert text.messages, "a worker has replaced them with tokens"
-        return row_digest(replace(text, messages=text.messages[: text.num_context]))
-    return row_key(example)
-
-
 def has_few_prompts(keys: Sequence[object]) -> bool:
     """Whether a dataset is about a few prompts with many rows each, so that single rows have to be held out."""
     return len(set(keys)) < min(FEW_PROMPTS, len(keys) / FEW_PROMPTS)
 
 
-def held_out_prompts(keys: Sequence[int], percentage: float, seed: int, resolved: float | None = None) -> set[int]:
-    """Return the keys to evaluate on; none if they would have less than half of the wanted rows.
+def is_frequent(digests: np.ndarray, least: float = 0) -> np.ndarray:
+    """Return a mask (N,) of the rows whose digest is frequent, and that of over `least` rows."""
+    _, groups, sizes = np.unique(digests, return_inverse=True, return_counts=True)
+    return ((sizes >= MANY_ROWS) & (sizes > max(least, FREQUENT_FRACTION * len(digests))))[groups]
 
-    A percentage is taken from the end. If all prompts differ, these are the rows that `rlhf sft` holds out of the same
-    file. `auto` samples from the whole dataset, which may be sorted or mix several files.
 
-    Args:
-        keys: The `prompt_key` of each row.
-        resolved: The number that `auto` stands for, if these rows are only a part of the data.
-    """
-    sizes = Counter(reversed(keys))
-    order = list(sizes)
-    if isinstance(percentage, Unset):
-        salt = np.array([seed], np.uint64) * GOLDEN_64
-        order = [order[i] for i in np.argsort(mix_64(np.array(order, np.uint64) + salt))]
-    goal = eval_count(len(keys), percentage_for(percentage, len(keys), len(sizes)) if resolved is None else resolved)
-    held_out = set()
+def last_units(keys: np.ndarray, units: np.ndarray, percentage: float) -> np.ndarray:
+    """The usual `Take`. It takes nothing if the units that fit have less than half of the wanted rows."""
+    distinct, distances, sizes = np.unique(units[::-1], return_index=True, return_counts=True)
+    goal = eval_count(len(units), percentage)
+    is_taken = np.zeros(len(distinct), np.bool_)
     num_taken = 0
-    for key in order:
-        is_nearer = sizes[key] <= 2 * (goal - num_taken)
-        if is_nearer and num_taken + sizes[key] < len(keys):
-            held_out.add(key)
-            num_taken += sizes[key]
-    return held_out if 2 * num_taken >= goal else set()
+    for unit in np.argsort(distances):
+        if num_taken >= goal:
+            break
+        is_nearer = sizes[unit] <= 2 * (goal - num_taken)
+        if is_nearer and num_taken + sizes[unit] < len(units):
+            is_taken[unit] = True
+            num_taken += sizes[unit]
+    return np.isin(units, distinct[is_taken & (2 * num_taken >= goal)])
 
 
-def held_out_per_entry(
+def held_out_rows(
     keys: np.ndarray,
-    entries: np.ndarray,
-    percentage: float,
+    data: LearningSourceConfig,
+    by_row: bool,
     seed: int = 0,
-    choose: Callable[[np.ndarray], set[int]] | None = None,
+    take: Take = last_units,
     of_samples: Container[int] = (),
 ) -> np.ndarray:
-    """Return a mask (N,) of the rows to evaluate on, in which every entry of `data.path` has its part.
+    """Return a mask (N,) of the rows to evaluate on, given their KEYS.
 
+    A percentage is taken from the end, unless the rows are sorted. Then they are sampled, as with `auto`.
     Each entry chooses without regard to the others, so that stages agree even if they mix different files. A prompt
     that one holds out is then held out of all others, unless that would leave one nothing to train on.
 
     Args:
-        keys, entries: The prompt and the entry of each row, (N,).
-        choose: From the positions of an entry's rows to the indices among them to hold out; None = whole prompts.
+        by_row: Whether the last rows are taken regardless of their prompts.
         of_samples: The entries whose prompts are never divided, however few and large they are, unless there is one.
     """
-    resolved = percentage_for(percentage, len(keys), len(np.unique(keys)))
-
-    def whole_prompts(rows: np.ndarray) -> set[int]:
-        own = keys[rows].tolist()
-        chosen = set() if has_few_prompts(own) else held_out_prompts(own, percentage, seed, resolved)
-        if not chosen and resolved and int(entries[rows[0]]) in of_samples and len(set(own)) > 1:
-            chosen = held_out_prompts(own, percentage, seed, resolved) or {own[-1]}
-        indices = {index for index, key in enumerate(own) if key in chosen}
-        return indices or held_out_prompts(range(len(own)), percentage, seed, resolved)
-
+    entries = keys["entry"] * data.splits_each_path
     parts = [np.flatnonzero(entries == entry) for entry in np.unique(entries)]
+    numbers = np.arange(len(keys), dtype=np.uint64)
+    units = keys["prompt"].copy()  # the rows of a unit stay on one side
+    whole = [entries[rows[0]] in of_samples and len(np.unique(units[rows])) > 1 for rows in parts]
+    for rows, is_whole in zip(parts, whole, strict=True):
+        units[rows] = units[rows] if is_whole else _units(keys[rows], numbers[rows])
+    percentage = percentage_for(data.validation_split_percentage, len(keys), len(np.unique(units)))
+    hashes = mix_64(units + np.array([seed], np.uint64) * GOLDEN_64)
     is_held_out = np.zeros(len(keys), np.bool_)
-    prompts = keys[:0]
-    for rows in parts:
-        is_held_out[rows[sorted((choose or whole_prompts)(rows))]] = True
-        prompts = np.append(prompts, np.setdiff1d(keys[rows], keys[rows][~is_held_out[rows]]))
-    with_shared = is_held_out | np.isin(keys, prompts)
+    prompts = units[:0]
+    for rows, is_whole in zip(parts, whole, strict=True) if percentage else ():
+        if not data.samples_rows:
+            is_held_out[rows] = take(keys[rows], (numbers if by_row else units)[rows], percentage)
+        order = rows
+        if data.samples_rows or _is_sorted(keys[rows], units[rows], is_held_out[rows]):
+            order = rows[np.argsort(~hashes[rows], kind="stable")]
+            is_held_out[order] = take(keys[order], units[order], percentage)
+        if not is_held_out[rows].any():  # all units are too large
+            last_prompt = units[order] == units[rows[-1]]
+            is_held_out[order] = last_prompt if is_whole else take(keys[order], numbers[order], percentage)
+        prompts = np.append(prompts, np.setdiff1d(keys["prompt"][rows], keys["prompt"][rows][~is_held_out[rows]]))
+    with_shared = is_held_out | np.isin(units, prompts)
     for rows in parts:
         if not with_shared[rows].all():
             is_held_out[rows] = with_shared[rows]
     return is_held_out
 
 
-def split_mixture(
+def _units(keys: np.ndarray, numbers: np.ndarray) -> np.ndarray:
+    """Return each row's prompt; its texts if that is unusually frequent; its number if they are frequent too."""
+    prompts = keys["prompt"]
+    is_divided = has_few_prompts(prompts.tolist()) | is_frequent(prompts, 2 * len(keys) / len(np.unique(prompts)))
+    return np.where(is_frequent(keys["row"]), numbers, np.where(is_divided, keys["row"], prompts))
+
+
+def _is_sorted(keys: np.ndarray, units: np.ndarray, is_held_out: np.ndarray) -> bool:
+    """Whether a prompt, label or subset has more held-out units than shuffling would give it, by Chernoff's bound."""
+    firsts = np.unique(units, return_index=True)[1]
+    usual = is_held_out[firsts].mean()
+    for name in DIGESTS if 0 < usual < 1 else ():
+        _, groups, sizes = np.unique(keys[name][firsts], return_inverse=True, return_counts=True)
+        own = np.clip(np.bincount(groups, is_held_out[firsts]) / sizes, usual, 1 - 1e-12)
+        divergence = own * np.log(own / usual) + (1 - own) * np.log((1 - own) / (1 - usual))
+        chances = np.exp(-sizes * divergence)[sizes >= MANY_ROWS]
+        if (chances * len(chances) < SORTED_BY_CHANCE).any():
+            return True
+    return False
+
+
+def split_examples(
     data: LearningSourceConfig,
     read: Callable[[Encode | None], Iterator[Example]],
     encode: Encode | None = None,
+    by_row: bool | None = None,
     seed: int = 0,
-    choose: Callable[[np.ndarray], set[int]] | None = None,
+    take: Take = last_units,
     sources: Sequence[Source] = (),
 ) -> Iterator[Example]:
-    """Yield the examples of `read`. For a mixture, `auto` or samples, read them twice and use `held_out_per_entry`.
+    """Yield the examples of `read`. If some are to be held out, read them twice and use `held_out_rows`.
 
     Args:
+        by_row: None = only for a single entry without samples.
         sources: Those of `read`, if they may hold several samples of a problem in rows of their own.
     """
-    with_samples = filter(_has_samples, sources) if data.splits_rows else ()
-    of_samples = {source.number if data.splits_each_path else 0 for source in with_samples}
-    if not (data.samples_rows or (data.splits_each_path and data.splits_rows) or of_samples):
+    if not data.splits_rows:
         yield from read(encode)
         return
-    parsed = read(only_parsing(encode))
-    found = np.array([(_shared_key(example), example.source.number) for example in parsed], np.uint64).reshape(-1, 2)
-    entries = found[:, 1] if data.splits_each_path else np.zeros_like(found[:, 1])
-    sides = held_out_per_entry(found[:, 0], entries, data.validation_split_percentage, seed, choose, of_samples)
+    of_samples = {source.number * data.splits_each_path for source in filter(_has_samples, sources)}
+    by_row = not (data.splits_each_path or of_samples) if by_row is None else by_row
+    keys = np.fromiter(map(_keys, read(only_parsing(encode))), KEYS)
+    sides = held_out_rows(keys, data, by_row, seed, take, of_samples)
     for example, is_held_out in zip(read(encode), sides.tolist(), strict=True):
         example.held_out = is_held_out
         yield example
@@ -160,18 +178,23 @@ def _has_samples(source: Source) -> bool:
     return first is not None and is_sample(first.values)
 
 
-def _shared_key(example: Example) -> int:
-    """Like `prompt_key`, but a conversation has the prompt that an RL stage takes from it."""
+def _keys(example: Example) -> tuple[float, ...]:
+    """A conversation has the prompt that an RL stage takes from it."""
     text = example.texts[0]
+    row = sum(example.digests) % 2**64
+    prompt = row
+    label = row
     if isinstance(text, DialogueRow):
-        return row_digest(replace(text, messages=split_response(text)[0]))
-    return row_key(example)
+        messages, response = split_response(text)
+        prompt = row_digest(replace(text, messages=messages))
+        label = text_digest(response.text if response else "")
+    return prompt, row, label, subset_digest(text.columns), example.source.number, example.ranks[0], len(example.texts)
 
 
 def sample_prompts(keys: np.ndarray, count: int, entries: np.ndarray | None = None) -> np.ndarray:
     """Return the ascending positions of up to `count` different prompts among `keys`, (N,) uint64.
 
-    They come first in the order that `held_out_prompts` samples in with seed 0, so a reward model that was trained on
+    They come first in the order that `held_out_rows` samples in with seed 0, so a reward model that was trained on
     the same rows with `auto` has held them out too. With `entries` (N,), each entry gives its first ones in proportion
     to its size, and at least one unless that is all it has.
     """

@@ -143,13 +143,13 @@ def image_columns(images: Iterable[Images]) -> cache.Columns:
     return dict(zip(COLUMNS, (np.frombuffer(b"".join(digests), np.uint8), ends), strict=True))
 
 
-def image_table(columns: cache.Columns, survey: Survey | None, start: int, end: int) -> ImageTable | None:
-    """The images of the sequences or groups `start` to `end` - 1 of an entry; None if they have none."""
+def image_table(columns: cache.Columns, survey: Survey | None) -> ImageTable | None:
+    """The images of the sequences or groups of an entry; None if they have none."""
     if "image_offsets" not in columns:
         return None
     if survey is None or not survey.places:
         raise DataError("the images in data.path are gone since the data was tokenized; restore them")
-    offsets = columns["image_offsets"][start : end + 1]
+    offsets = columns["image_offsets"]
     return ImageTable(columns["image_digests"], offsets, survey.places) if offsets[-1] > offsets[0] else None
 
 

@@ -32,7 +32,7 @@ from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.conversations import check_marks
-from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, read_examples
+from rlhf_cli.data.prepare.examples import Example, parsed_rows, read_examples
 from rlhf_cli.data.prepare.held_out import FEWEST_ROWS
 from rlhf_cli.data.prepare.images import require_processor, watching
 from rlhf_cli.data.prepare.parallel import RowProgress, Tokenization, exceeds
@@ -41,7 +41,7 @@ from rlhf_cli.data.prompts.mapped import MappedFile
 from rlhf_cli.data.prompts.sequence import Prompt as Prompt
 from rlhf_cli.data.prompts.sequence import Reply as Reply
 from rlhf_cli.data.prompts.sequence import longest_prompt
-from rlhf_cli.data.prompts.split import evaluation_rows, split_prompts
+from rlhf_cli.data.prompts.split import split_prompts
 from rlhf_cli.data.prompts.table import PromptWriter, StoredPrompts
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
 from rlhf_cli.data.read.streams import file_type
@@ -55,7 +55,7 @@ from rlhf_cli.options.schema.options import AUTO, AutoLength, known_length
 log = logging.getLogger(__name__)
 
 CACHE_VERSION = 1  # of the columns in an entry
-TABLE_VERSION = 2  # of the file of parsed prompts
+TABLE_VERSION = 3  # of the file of parsed prompts
 TABLES = "prompts"  # their folder in the cache
 TABLE_FILE = "table.uint8"
 TABLE_INFO_FILE = "table_info.uint8"  # JSON; as a column, it is covered by a checksum
@@ -108,12 +108,10 @@ class TableInfo(NamedTuple):
     """What the cache stores with parsed prompts.
 
     Attributes:
-        boundary: The number of the first evaluation row, unless each entry of `data.path` is split.
         token_entry: The name of `PreparedPrompts.entry`.
         sources, digest: `PreparedPrompts.info` and `digest`.
     """
 
-    boundary: int
     token_entry: str
     sources: list[dict[str, Any]]
     digest: str
@@ -129,7 +127,7 @@ def prepare_prompts(
 ) -> PreparedPrompts:
     """Parse and tokenize the prompts, or open them from the cache.
 
-    The last `data.validation_split_percentage` of each entry are for evaluation, before overlong ones are dropped.
+    `data.validation_split_percentage` of each entry are held out before overlong ones are dropped.
     Without any such prompts, `data.num_held_out` are sampled.
     Tokens have a cache entry of their own, which stays valid when the files move.
 
@@ -151,14 +149,12 @@ def prepare_prompts(
     reader = PromptReader(data, sources, eval_sources, encoder, template, report, tools)
     table, info, entry = reader.open_cached() or reader.read()
 
-    is_eval = evaluation_rows(data, table, info.boundary)
-    prompts, eval_prompts = split_prompts(data, table, is_eval)
+    prompts, eval_prompts = split_prompts(data, table)
     infos = info.sources
     if not prompts:
         raise nothing_left("no prompt is left", infos[: len(sources)], data)
-    has_evaluation = bool(eval_sources or data.validation_split_percentage)
-    if has_evaluation and not eval_prompts:
-        raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
+    if eval_sources and not eval_prompts:
+        raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :], data)
     report_stats(infos, report, data, "data.max_prompt_length", reader.limit)
     check_marks(data, template, infos)
     if tools is not None:
@@ -383,8 +379,6 @@ class PromptReader:
         """Parse the files. Returns the prompts, and the cache entry of their tokens."""
         progress = RowProgress("parsing", self.sources, self.data.limit, self.report)
         self._parse(self.train_sources, 0, progress)
-        num_rows = len(self._writer.index)
-        boundary = num_rows - eval_count(num_rows, self.data.validation_split_percentage)
         self._parse(self.eval_sources, len(self.train_sources), progress)
         for _, first, _ in self._writer.read(np.flatnonzero(self._writer.index["has_images"])[:1]):
             self.of_images = {"processor": require_processor(self.encoder.processor, first.source).digest}
@@ -392,9 +386,8 @@ class PromptReader:
         entry, infos = self._load_tokens()
         table = self._writer.finish()
         progress = RowProgress("hashing", self.sources, self.data.limit, self.report)
-        sides = split_prompts(self.data, table, evaluation_rows(self.data, table, boundary))
-        digest = _digest(self.data, self.of_images, progress, *sides)
-        info = TableInfo(boundary, entry.name if entry else "", infos, digest)
+        digest = _digest(self.data, self.of_images, progress, *split_prompts(self.data, table))
+        info = TableInfo(entry.name if entry else "", infos, digest)
         # Image files can change, appear or vanish while the data files stay the same.
         if entry and not self._may_have_images:
             table = _store_table(table, info, self._table_entry)

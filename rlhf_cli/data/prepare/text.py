@@ -25,7 +25,7 @@ from rlhf_cli.data.parse.formats import refuse_misreadings, skip_reason, to_trai
 from rlhf_cli.data.prepare import cache, images
 from rlhf_cli.data.prepare.cache import Columns, append_columns, load_entry, new_entry
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, shown, weight_column
-from rlhf_cli.data.prepare.held_out import split_mixture
+from rlhf_cli.data.prepare.held_out import split_examples
 from rlhf_cli.data.prepare.parallel import Encode, Tokenization, exceeds
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
@@ -82,16 +82,15 @@ def prepare_text(
         encoder = tokenize.make_encoder(tokenizer, processor, has_images)
         read = partial(text_examples, data, sources, encoder)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "sft", data.loss_on)
-        examples = both_sides(
-            split_mixture(data, read, tokenization.encode, sources=sources), text_examples(data, eval_sources, encoder)
-        )
+        own = split_examples(data, read, tokenization.encode, sources=sources)
+        examples = both_sides(own, text_examples(data, eval_sources, encoder))
         chunks = tokenization.chunks(examples, partial(_fit, data))
-        train_rows = write_tokens(folder, chunks, partial(_columns, has_images), data.validation_split_percentage)
+        write_tokens(folder, chunks, partial(_columns, has_images))
         for stats in (source.stats for source in sources):
             if stats.kept > stats.rows:  # a single document in two parts is still one row
                 stats.kept = stats.rows
                 stats.overlong = Counter(set(stats.overlong))
-        return {"train_rows": train_rows}
+        return {}
 
     identity = {"version": CACHE_VERSION, "filters": vars(data.filters), "tokenizer": tokenizer_digest}
     found = load_tokens(data, identity, template, write, _token_rows, report, processor)
@@ -135,7 +134,7 @@ def train_texts(data: DataConfig, template: Template) -> Iterator[str]:
     whose own words a tokenizer of words or characters has to know."""
     sources = open_sources(data, data.path)
     read = partial(text_examples, data, sources, None)
-    return shown(partial(split_mixture, data, read, sources=sources), data.validation_split_percentage, template)
+    return shown(split_examples(data, read, sources=sources), template)
 
 
 def text_examples(
@@ -192,8 +191,8 @@ def cut_lone_document(examples: Iterator[Example], percentage: float, is_mixed: 
             f"{text.source}: cannot be split at data.validation_split_percentage={percentage:g}: one side would be"
             " empty; use more text, another percentage, or data.eval_path"
         )
-    for part, held_out in zip(parts, (False, True), strict=True):
-        yield Example(start[0].source, (replace(text, text=part),), held_out=held_out, weight=start[0].weight)
+    for part in parts:
+        yield Example(start[0].source, (replace(text, text=part),), weight=start[0].weight)
 
 
 def _columns(has_images: bool, examples: list[Example]) -> Columns:
@@ -215,12 +214,12 @@ def _columns(has_images: bool, examples: list[Example]) -> Columns:
     )
 
 
-def _token_rows(columns: Columns, start: int, end: int, path_weights: list[float] | None) -> TokenRows:
-    digests, repeats = columns["row_digests"][start:end], np.ones(end - start, np.int64)
+def _token_rows(columns: Columns, path_weights: list[float] | None) -> TokenRows:
+    digests = columns["row_digests"]
+    repeats = np.ones(len(digests), np.int64)
     if path_weights is not None:
-        weights = np.array(path_weights)[columns["sources"][start:end]]
-        repeats = repeats_from_weights(weights, digests, columns["row_numbers"][start:end])
-    return TokenRows(columns["input_ids"], columns["trained"], columns["offsets"][start : end + 1], digests, repeats)
+        repeats = repeats_from_weights(np.array(path_weights)[columns["sources"]], digests, columns["row_numbers"])
+    return TokenRows(columns["input_ids"], columns["trained"], columns["offsets"], digests, repeats)
 
 
 class Loaded(NamedTuple):
@@ -241,7 +240,7 @@ def load_tokens[RowsT: (TokenRows, ComparisonRows)](
     identity: dict[str, Any],
     template: Template,
     write: Writer,
-    make_rows: Callable[[Columns, int, int, list[float] | None], RowsT],
+    make_rows: Callable[[Columns, list[float] | None], RowsT],
     report: Report,
     processor: ImageTokens | None = None,
 ) -> Loaded:
@@ -250,16 +249,16 @@ def load_tokens[RowsT: (TokenRows, ComparisonRows)](
     Args:
         identity: What determines the tokens besides files, options and template.
         write: Fills a folder from the training and the evaluation sources, given whether they have images. Returns
-            facts to store with the entry, at least "train_rows" (see `write_tokens`).
-        make_rows: Builds the rows from the columns, a start, an end and `data.weights`.
+            facts to store with the entry.
+        make_rows: Builds the rows from the columns and `data.weights`.
     """
     entry, cached, survey = _find_or_write(data, identity, template, processor, write, report)
     info: dict[str, Any] = cached[0]
     parts = cached[1]
 
-    def part_of(columns: Columns, start: int, end: int, weights: list[float] | None) -> RowsT:
+    def rows_of(columns: Columns, weights: list[float] | None) -> RowsT:
         of_text = {name: column for name, column in columns.items() if name not in (*images.COLUMNS, WEIGHT)}
-        return replace(make_rows(of_text, start, end, weights), images=images.image_table(columns, survey, start, end))
+        return replace(make_rows(of_text, weights), images=images.image_table(columns, survey))
 
     # An entry knows only contents; the files may have other names now.
     paths = [*paths_of(data.path), *eval_paths(data)]
@@ -267,26 +266,20 @@ def load_tokens[RowsT: (TokenRows, ComparisonRows)](
     columns = parts.get("train")
     if not columns:
         raise nothing_left("nothing is left to train on", info["train"], data)
-    end = int(np.searchsorted(columns["row_numbers"], info["train_rows"]))
-    train = part_of(columns, 0, end, data.weights)
-    if WEIGHT in columns and end:
-        train = _with_row_weights(train, np.array(columns[WEIGHT][:end]), data.columns[WEIGHT], report)
+    train = rows_of(columns, data.weights)
+    if WEIGHT in columns:
+        train = _with_row_weights(train, np.array(columns[WEIGHT]), data.columns[WEIGHT], report)
     if not train.repeats.sum():
         raise nothing_left("nothing is left to train on", info["train"], data)
-    entries = columns["sources"][:end]
     trained = _entries_of_rows(columns, np.flatnonzero(train.repeats))
-    evaluation = None
-    held_out = None
-    if eval_paths(data) or data.validation_split_percentage or "eval" in parts:
-        columns, start = (parts["eval"], 0) if "eval" in parts else (columns, end)
-        evaluation = part_of(columns, start, len(columns["sources"]), None)
-        if not len(evaluation):
-            raise nothing_left("nothing is left to evaluate on", info["eval"] or info["train"], data)
-        if not eval_paths(data):
-            held_out = _entries_of_rows(columns, np.arange(start, len(columns["sources"])))
+    evaluation = rows_of(parts["eval"], None) if "eval" in parts else None
+    if eval_paths(data) and evaluation is None:
+        raise nothing_left("nothing is left to evaluate on", info["eval"], data)
+    is_split = evaluation is not None and not eval_paths(data)
+    held_out = _entries_of_rows(parts["eval"], np.arange(len(parts["eval"]["sources"]))) if is_split else None
     report_stats(infos, report, data, data.LENGTH_KEY, sequence_limit(data))
     if data.LENGTH_KEY:  # otherwise the options that the warnings name do not apply
-        report_mixture(data, infos, trained, held_out, np.repeat(entries, train.repeats), report)
+        report_mixture(data, infos, trained, held_out, np.repeat(columns["sources"], train.repeats), report)
     _report_unused_columns(infos, report)
     return Loaded(train, evaluation, info | {"sources": infos}, entry)
 
@@ -364,22 +357,13 @@ def _find_or_write(
     return entry, load_or_write(entry, bool(survey.places)), survey
 
 
-def write_tokens(
-    folder: Path,
-    chunks: Iterator[list[Example]],
-    to_columns: Callable[[list[Example]], Columns],
-    percentage: float,
-) -> int:
-    """Write the tokens of all examples, "eval" for those that are held out and "train" for the others, the last
-    `percentage` of which are for evaluation, too. Returns the number of the first of these."""
-    count = undecided = 0
+def write_tokens(folder: Path, chunks: Iterator[list[Example]], to_columns: Callable[[list[Example]], Columns]) -> None:
+    """Write the tokens of all examples, "eval" for those that are held out and "train" for the others."""
+    count = 0
     for chunk in chunks:
         for number, example in enumerate(chunk, start=count):
             example.number = number
         count += len(chunk)
-        undecided += sum(example.held_out is None for example in chunk)
         for part, held_out in (("train", False), ("eval", True)):
-            used = [example for example in chunk if example.sequences and bool(example.held_out) == held_out]
-            if used:
+            if used := [example for example in chunk if example.sequences and example.held_out == held_out]:
                 append_columns(folder / part, to_columns(used))
-    return count - eval_count(undecided, percentage)

@@ -10,9 +10,12 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from rlhf_cli.data import rows
+from rlhf_cli.data.images import without_paths
+from rlhf_cli.data.parse.samples import is_sample
 from rlhf_cli.data.prompts.encoding import decode, decode_row, encode, encode_row
 from rlhf_cli.data.prompts.mapped import MappedFile, ScratchFile
-from rlhf_cli.data.prompts.sequence import Prompt
+from rlhf_cli.data.prompts.sequence import Prompt, Reply
+from rlhf_cli.data.subsets import subset_digest
 
 TOKEN = np.dtype("<i4")
 # One item for each parsed row. Positions are in bytes. A row that was dropped while tokenizing has no tokens.
@@ -28,6 +31,8 @@ INDEX = np.dtype(
         ("digest", "<u8"),
         ("source", "<i4"),  # among the entries of data.path, followed by those of data.eval_path
         ("has_images", "?"),
+        ("columns", "<u8"),  # a digest of those that can make two problems of one prompt
+        ("subset", "<u8"),
     ]
 )
 COUNT_BYTES = 8  # the file ends with the number of rows
@@ -90,7 +95,7 @@ class PromptWriter:
         has_images = isinstance(row, rows.DialogueRow) and bool(rows.images_in(row.messages))
         positions = (*self._original_span, row_start, row_end, row_end)
         item = (*positions, num_tokens, token_ids is not None, digest, source, has_images)
-        self._index += np.array(item, INDEX).tobytes()
+        self._index += np.array((*item, _columns_digest(row.columns), subset_digest(row.columns)), INDEX).tobytes()
 
     def read(self, row_numbers: np.ndarray) -> Iterator[tuple[int, rows.TrainingRow, np.ndarray]]:
         """Yield each row number with its row and its tokens."""
@@ -117,6 +122,12 @@ class PromptWriter:
         self._file.append(bytes(self._index))
         self._file.append(len(self.index).to_bytes(COUNT_BYTES, "little"))
         return StoredPrompts(self._file.mapped())
+
+
+def _columns_digest(columns: Mapping[str, Any]) -> int:
+    """A row's response, and the results of a sample, tell nothing about the problem."""
+    kept = {name: value for name, value in columns.items() if value is not None and not isinstance(value, Reply)}
+    return 0 if is_sample(columns) else rows.text_digest(repr(sorted(without_paths(kept).items())))
 
 
 class _RowReader:

@@ -32,7 +32,6 @@ from rlhf_cli.training.rl.startup import open_prompts, start_loop
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import load_policy_bundle, load_rows, record_rows
-from rlhf_cli.training.run.data.overlap import without_held_out
 from rlhf_cli.training.run.session import Run, as_rank
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
@@ -89,7 +88,6 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         run.announce("reading and tokenizing the data")
         bundle = load_policy_bundle(config, run)
         text = load_rows(text_settings(config), bundle, run, "data")
-        text = without_held_out(text, config.eval, bundle.tokenizer, run)
         bundle = for_data(bundle, text, config)
         prompts = prompts_of(text, config, bundle)
         bundle = bundle.as_trained(config.data, text.info)

@@ -13,7 +13,7 @@ from rlhf_cli.training.plan.supervised import Rows
 from rlhf_cli.training.run.automatic import start_dry_run
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import load_policy_bundle, prepare_rows
-from rlhf_cli.training.run.data.overlap import without_held_out
+from rlhf_cli.training.run.data.leakage import trained_digests
 from rlhf_cli.training.run.model.end_tokens import find_end_tokens
 
 
@@ -24,11 +24,12 @@ def dry_run(config: DistillConfig, world_size: int) -> None:
     check_teacher(config, bundle)
     find_end_tokens(config, bundle, print_wrapped)
     prompts = None
+    trained = None
     if config.distill.responses == "data":
         text = prepare_rows(text_settings(config), bundle, print_wrapped)
-        text = without_held_out(text, config.eval, bundle.tokenizer, None)
         prompts = prompts_of(text, config, for_data(bundle, text, config))
-    show_plan(config, resolver, world_size, describe, bundle, prompts)
+        trained = trained_digests(text.train)
+    show_plan(config, resolver, world_size, describe, bundle, prompts, trained)
 
 
 def describe(config: DistillConfig, prompts: PreparedPrompts) -> Rows:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -14,7 +15,7 @@ from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.options.schema import DataConfig, PpoConfig, PtxConfig
 from rlhf_cli.training.run.data.images import load_text
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.data.overlap import without_held_out
+from rlhf_cli.training.run.data.leakage import TRAINED_ROWS, save_row_digests, trained_digests
 from rlhf_cli.training.run.session import Run
 from rlhf_cli.training.supervised.text import TextReader
 
@@ -54,5 +55,6 @@ def load_ptx(config: PpoConfig, bundle: TokenizerBundle, run: Run[PpoConfig]) ->
     if ptx is None:
         return None, ""
     text = load_text(DataConfig(**vars(ptx.data)), "ppo.ptx.data.path", bundle, run, "ptx")
-    text = without_held_out(text, config.eval, bundle.tokenizer, run)
+    if run.ranks.is_main:
+        save_row_digests(run.run_dir, np.append(np.load(run.run_dir / TRAINED_ROWS), trained_digests(text.train)))
     return PtxTerm(text.train, ptx, config.train.seed), text.digest

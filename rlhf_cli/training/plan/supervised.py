@@ -55,7 +55,7 @@ from rlhf_cli.training.run.data.inputs import (
     load_tokenizer_bundle,
     prepare_rows,
 )
-from rlhf_cli.training.run.data.overlap import without_held_out
+from rlhf_cli.training.run.data.leakage import trained_digests
 from rlhf_cli.training.run.data.shown_inputs import FIRST_ROW, show_inputs, training_inputs
 from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text
 from rlhf_cli.training.run.model.build import check_rows, model_config, model_start
@@ -82,7 +82,6 @@ def dry_run(
     with tempfile.TemporaryDirectory() as scratch:
         bundle = load_tokenizer_bundle(config, Path(scratch), None)
         data: Dataset = prepare_rows(config.data, bundle, print_wrapped)
-    data = without_held_out(data, config.tax, bundle.tokenizer, None)
     bundle = for_data(bundle.as_applied(config, data), data, config)
     print_wrapped(describe_template(bundle, data))
     data = data if add_rows is None else add_rows(data, bundle)
@@ -106,7 +105,9 @@ def dry_run(
     config = overrides.with_overrides(unplanned, choice.overrides)
     rows = describe_run(config, workload)
     rows += describe_images(bundle, config.model)
-    rows += describe_tax_text(load_tax_text(config.tax, config.data, bundle, context_length(architecture), None))
+    trained = trained_digests(data.train)
+    tax_text = load_tax_text(config.tax, config.data, bundle, context_length(architecture), None, trained)
+    rows += describe_tax_text(tax_text)
     rows += describe_check(config, data.train, bundle.tokenizer)
     Display(details_stream(), "none", config.stage).table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
     display = Display(sys.stdout, "none", config.stage)

@@ -99,6 +99,7 @@ def _cache_entry(
     model_name = model_digest or f"{settings.path}@{settings.revision}"
     tokens = data.entry.name if data.entry else data.digest  # the name also has the parser version
     content: list[object] = [tokens, model_name, str(dtype), settings.quantization]
+    content.append(None if data.eval is None else data.eval.row_numbers.tolist())  # they depend on data.weights
     start = model_start(config)
     if start.adapter is not None:
         content += [digest_tree(Path(start.adapter)), not config.lora.enabled]

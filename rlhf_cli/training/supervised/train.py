@@ -72,7 +72,7 @@ def prepare_run[SupervisedT: SupervisedConfig](
         The config with its automatic values, the tokenizer, and the prepared data.
     """
     bundle, data = load_data(config, run)
-    if config.train.early_stopping.patience and data.eval is None:
+    if config.train.early_stopping.patience and data.eval is None and not count_data_changes(run):
         advice = "needs evaluation data, but there are too few rows to hold any out by default"
         raise ConfigError(Problem("train.early_stopping.patience", f"{advice}; set data.validation_split_percentage"))
     bundle = for_data(bundle, data, config)

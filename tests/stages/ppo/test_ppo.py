@@ -122,8 +122,8 @@ def test_a_reward_finds_its_column_where_no_prompts_are_held_out(ppo: Runs, tmp_
     assert "eval_reward" not in metrics
 
 
-@pytest.mark.parametrize(("trained", "shared"), [(range(2, 9), "2 of 7"), (range(4, 9), None)])
-def test_the_tax_text_is_removed_from_the_pretraining_text(ppo, tmp_path, capsys, trained, shared):
+@pytest.mark.parametrize(("trained", "shared"), [(range(2, 9), "2 of 4"), (range(4, 9), None)])
+def test_the_pretraining_text_is_dropped_from_the_tax_text(ppo, tmp_path, capsys, trained, shared):
     for name, numbers in {"tax": range(6), "ptx": trained}.items():
         texts = [json.dumps({"text": f"the king sees the rose {i}"}) + "\n" for i in numbers]
         (tmp_path / f"{name}.jsonl").write_text("".join(texts))
@@ -133,7 +133,7 @@ def test_the_tax_text_is_removed_from_the_pretraining_text(ppo, tmp_path, capsys
     dry_run(compose_stage("ppo", ppo.words(*words)).config, 1)
     ppo.run(tmp_path / "run", *words)
     for printed in (capsys.readouterr().out, beside(tmp_path / "run", "said").read_text()):
-        assert set(re.findall(r"(\d+ of \d+) training rows are also in eval.tax_path", printed)) == (
+        assert set(re.findall(r"(\d+ of \d+) rows of eval.tax_path are also trained on", printed)) == (
             {shared} if shared else set()
         )
 
@@ -152,13 +152,15 @@ def test_two_ranks_end_where_one_does_whatever_happens_to_them(ppo: Runs, tmp_pa
     """One rank has models that stand alone. Two have them on one base and sharded, lose a server, and fill the disk."""
     one, two, text = tmp_path / "1", tmp_path / "2", tmp_path / "text.jsonl"
     text.write_text("".join(json.dumps({"text": f"the king sees the rose {i}"}) + "\n" for i in range(20)))
+    tax = tmp_path / "tax.jsonl"
+    tax.write_text(text.read_text().replace("rose ", "rose 10"))
     # One that is only watched has weights of its own also where the other one is on the policy's base.
     watched = f"{{type: model, path: {ppo.reward}, weight: 0, name: watched}}"
     words = [
         f"reward.sources=[{watched}, {{type: model, path: {ppo.adapter}}}]", "ppo.critic=reward",
         "ppo.num_iterations=2", "ppo.rollout_batch_size=8", "ppo.num_mini_batches=1", "ppo.ema=0.9",
         "ppo.ptx.coef=1.0", "ppo.ptx.batch_size=4", f"ppo.ptx.data.path={text}", f"ppo.ptx.data.cache_dir={tmp_path}",
-        f"eval.tax_path={text}", "eval.tax_rows=4", "lora.enabled=true", "lora.r=4", "lora.target_modules=[q_proj]",
+        f"eval.tax_path={tax}", "eval.tax_rows=4", "lora.enabled=true", "lora.r=4", "lora.target_modules=[q_proj]",
         "optim.lr=auto", "optim.schedule=constant", "optim.warmup_ratio=0",
     ]  # fmt: skip
     metrics = ppo.run(one, *words)
@@ -182,7 +184,7 @@ def test_two_ranks_end_where_one_does_whatever_happens_to_them(ppo: Runs, tmp_pa
         assert {name: theirs[name] for name in names} == pytest.approx({n: ours[n] for n in names}, abs=1e-4)
     assert others[0]["objective/kl"] == 0.0 != others[1]["objective/kl"]
     assert second["loss/ptx"] < first["loss/ptx"]
-    assert metrics["alignment_tax"] < 0, "the text that it also trains on gets likelier"
+    assert metrics["alignment_tax"] < 0, "text like its pretraining text gets likelier"
     assert first["learning_rate"] == pytest.approx(10 * 3e-5 * 576 / 32), "by the model's size"
     assert read_manifest(two)["output"]["kind"] == "adapter"
     for model in ("model", "last_policy", "critic"):

@@ -194,7 +194,7 @@ def test_every_code_is_in_the_table():
     """An unknown one would fail only when its rare problem occurs."""
     calls = [node for _, node in nodes() if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("notify")]
     codes = {call.args[0].value for call in calls if call.args and isinstance(call.args[0], ast.Constant)}
-    assert "eval_leakage" in codes
+    assert "inherited_leakage" in codes
     assert codes <= KINDS.keys()
 
 

@@ -1,94 +1,221 @@
-"""Rows that a run evaluates on are removed from its training data."""
+"""An evaluation takes no more than its split from training, and has no row that is trained on."""
 
-from itertools import combinations
+import random
+from collections import Counter
 
 import numpy as np
 import pytest
 
 from rlhf_cli.common.notices import was_raised
-from rlhf_cli.data.prepare.comparisons import prepare_comparisons
-from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.record import Record, edited_files
-from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
-from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, PromptDataConfig
+from rlhf_cli.options.schema import (
+    ComparisonDataConfig,
+    DataConfig,
+    FeedbackDataConfig,
+    PreferenceDataConfig,
+    PromptDataConfig,
+)
+from rlhf_cli.options.schema.options import UnsetFloat
 from rlhf_cli.options.schema.sections import TaxConfig
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.training.run.data.leakage import TRAINED_ROWS
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, prepare_rl_prompts, prepare_rows
+from rlhf_cli.training.run.data.leakage import TRAINED_ROWS, trained_digests
 from rlhf_cli.training.run.data.new_rows import HELD_OUT_ROWS
-from rlhf_cli.training.run.data.overlap import without_held_out, without_held_out_prompts
+from rlhf_cli.training.run.data.tax_text import load_tax_text
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.stage_cases import words, write_rows
 
-TOKENIZER = byte_bpe()
-CHATML = TEMPLATES["chatml"]
+BUNDLE = TokenizerBundle(byte_bpe(), TEMPLATES["chatml"], 0)
+STAGES = {
+    "sft": DataConfig,
+    "rm": ComparisonDataConfig,
+    "dpo": PreferenceDataConfig,
+    "kto": FeedbackDataConfig,
+    "rl": PromptDataConfig,
+}
 
 
-def trained_rows(tmp_path, config, rows, eval_rows=None, tax_path=None, **options):
-    data = config(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, rows, eval_rows=eval_rows, **options))
-    if config is PromptDataConfig:
-        prompts = without_held_out_prompts(prepare_prompts(data, TOKENIZER, CHATML, str), None)
-        return [prompt.row_number for prompt in prompts.train]
-    prepare = prepare_text if config is DataConfig else prepare_comparisons
-    prepared = prepare(data, TOKENIZER, "digest", CHATML, str)
-    left = without_held_out(prepared, TaxConfig(tax_path=tax_path, tax_rows=2), TOKENIZER, None)
-    return np.flatnonzero(left.train.repeats).tolist()
+@pytest.fixture
+def prepare(tmp_path):
+    def prepare(stage, *sources, **options):
+        data = STAGES[stage](cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, *sources, **options))
+        return prepare_rl_prompts(data, BUNDLE, print, None) if stage == "rl" else prepare_rows(data, BUNDLE, print)
+
+    return prepare
 
 
-def pair(prompt, chosen="yes", rejected="no"):
+@pytest.fixture
+def sides(prepare):
+    """sides(stage, *files of (prompt, label), **options) gives these for training and for evaluation."""
+
+    def sides(stage, *sources, eval_rows=None, **options):
+        files = [[as_row(stage, *row) for row in rows] for rows in sources]
+        named = eval_rows and [as_row(stage, *row) for row in eval_rows]
+        prepared = prepare(stage, *files, eval_rows=named, **options)
+        return read_back(stage, prepared.train), read_back(stage, prepared.eval)
+
+    return sides
+
+
+def as_row(stage, prompt, label):
+    if stage == "rl":
+        return {"prompt": prompt, "secret": label}
+    return {"prompt": prompt, "response": label} if stage == "sft" else pair(prompt, label, f"not {label}")
+
+
+def pair(prompt, chosen, rejected):
     return {"prompt": prompt, "chosen": chosen, "rejected": rejected}
 
 
-@pytest.mark.parametrize("config", [DataConfig, ComparisonDataConfig, PromptDataConfig])
-def test_held_out_rows_are_removed_and_counted(config, tmp_path, capsys):
-    rows = [pair(prompt) for prompt in "abcdb"]
-    assert trained_rows(tmp_path, config, rows, [pair("b"), pair("d"), pair("z")]) == [0, 2]
-    assert "3 of 5 training rows" in capsys.readouterr().out
-    assert not was_raised("eval_leakage")
-    with pytest.raises(DataError, match=r"all 5 training rows.*data\.eval_path"):
-        trained_rows(tmp_path, config, rows, rows)
+def read_back(stage, rows):
+    if rows is None:
+        return []
+    if stage == "rl":
+        return [(prompt.text, prompt.columns["secret"]) for prompt in rows]
+    numbers = np.flatnonzero(rows.repeats)
+    sequences = [rows.row(row).input_ids if stage == "sft" else rows.ids(rows.groups[row]) for row in numbers]
+    turns = [BUNDLE.tokenizer.decode(ids.tolist()).split("<|im_end|>") for ids in sequences]
+    return [tuple(turn.rpartition("\n")[2] for turn in own[:2]) for own in turns]
 
 
-@pytest.mark.parametrize("config", [DataConfig, PromptDataConfig])
-def test_a_repeat_of_a_row_that_the_percentage_takes_is_removed(config, tmp_path):
-    assert trained_rows(tmp_path, config, [pair(prompt) for prompt in "abca"], validation_split_percentage=25) == [1, 2]
+def draw_rows(chance):
+    """Stock rows, tasks of one prompt, a few repeats, and other rows whose labels are skewed."""
+    rows = [(f"q{n}", f"label {min(int(chance.expovariate(1)), 2)}") for n in range(chance.randint(60, 160))]
+    rows += chance.sample(rows, chance.randint(0, 10))
+    for number in range(chance.randint(0, 3)):
+        rows += [(f"stock {number}", f"phrase {number}")] * chance.randint(30, 50)
+    for number in range(chance.randint(0, 2)):
+        rows += [(f"task {number}", f"secret {n}") for n in range(chance.randint(30, 70))]
+    chance.shuffle(rows)
+    order = chance.choice([None, lambda row: row[0], lambda row: row[1]])
+    return sorted(rows, key=order) if order else rows
 
 
-def test_a_pair_with_a_held_out_response_is_removed(tmp_path):
-    rows = [pair("a", "no", "yes"), pair("a", "yes", "never"), pair("a", "sure", "never"), pair("b")]
-    assert trained_rows(tmp_path, ComparisonDataConfig, rows, [pair("a")]) == [2, 3]
+@pytest.mark.parametrize("split", ["percentage", "mixture", "auto", "named"])
+@pytest.mark.parametrize("stage", STAGES)
+def test_training_loses_only_the_split_and_no_evaluated_row_is_trained(stage, split, sides):
+    for seed in range(4):
+        chance = random.Random(f"{stage} {split} {seed}")
+        rows = draw_rows(chance)
+        fraction = chance.choice([0.1, 0.2])
+        files = [rows[::2], rows[1::2]] if split == "mixture" else [rows]
+        options = {"validation_split_percentage": 100 * fraction}
+        if split == "auto":
+            fraction = 0.2
+            options = {"num_held_out": 999} if stage == "rl" else {"validation_split_percentage": UnsetFloat(0.0)}
+        if split == "named":
+            options = {"eval_rows": [*chance.sample(rows, 20), ("new", "label 0")], "validation_split_percentage": 0}
+
+        train, evaluated = sides(stage, *files, **options)
+
+        assert evaluated or train == [row for file in files for row in file], seed
+        assert not set(evaluated) & set(train), seed
+        if split == "named":
+            assert (train, evaluated) == (rows, [("new", "label 0")]), seed
+            continue
+        lost = Counter(rows) - Counter(train)
+        assert lost.total() == len(rows) - len(train) <= fraction * len(rows) + 6, seed
+        assert set(evaluated) == set(rows) - set(train), seed
+        for part in (0, 1):
+            lost_by_value = Counter(row[part] for row in lost.elements())
+            for value, size in Counter(row[part] for row in rows).items():
+                assert size < 30 or lost_by_value[value] <= (fraction + 0.3) * size, (seed, value)
 
 
-def test_all_pairs_of_a_few_texts_lose_only_the_held_out_pairs(tmp_path):
-    rows = [pair("a", *texts) for texts in combinations("wxyz", 2)]
-    assert trained_rows(tmp_path, ComparisonDataConfig, rows, [rows[0], rows[5]]) == [1, 2, 3, 4]
-    assert was_raised("eval_leakage")
+def test_a_shuffled_file_gives_its_last_rows(sides):
+    rows = [(f"q{number}", f"label {number % 9}") for number in range(300)]
+    for seed in range(3):
+        random.Random(seed).shuffle(rows)
+        assert sides("sft", rows, validation_split_percentage=10) == (rows[:270], rows[270:])
 
 
-def test_tasks_with_one_prompt_are_told_apart_by_their_columns(tmp_path):
-    rows = [{"prompt": "play", "seed": seed} for seed in range(4)]
-    assert trained_rows(tmp_path, PromptDataConfig, rows, [rows[1], {"prompt": "play", "seed": 9}]) == [0, 2, 3]
+@pytest.mark.parametrize("stage", STAGES)
+def test_trained_rows_are_dropped_from_a_named_file_and_counted(stage, sides, capsys):
+    rows = [(prompt, "yes") for prompt in "abcdb"]
+    assert sides(stage, rows, eval_rows=[rows[1], ("z", "yes"), rows[3]]) == (rows, [("z", "yes")])
+    assert "2 of 3 evaluation rows" in capsys.readouterr().out
+    with pytest.raises(DataError, match=r"data\.eval_path: all 2 evaluation rows"):
+        sides(stage, rows, eval_rows=rows[:2])
 
 
-def test_the_measured_rows_of_the_tax_text_are_removed(tmp_path):
+@pytest.mark.parametrize("stage", STAGES)
+def test_a_split_of_only_trained_rows_gives_them_back(stage, sides):
+    rows = [("a", "yes"), ("b", "no")] * 20
+    assert sides(stage, rows, validation_split_percentage=10) == (rows, [])
+    assert was_raised("no_held_out")
+
+
+def test_a_row_that_a_weight_skips_is_evaluated(sides):
+    rows = [(f"q{number}", "yes") for number in range(20)]
+    train, evaluated = sides("dpo", rows, eval_rows=rows, weights=[0.5])
+    assert sorted(train + evaluated) == sorted(rows)
+
+
+def test_a_comparison_is_trained_in_either_order_and_within_a_ranking(prepare):
+    ranking = {"prompt": "a", "responses": ["x", "y", "z"], "ranks": [1, 2, 3]}
+    held_out = [pair("a", "z", "x"), pair("a", "x", "w"), pair("b", "x", "y")]
+    assert prepare("dpo", [ranking], eval_rows=held_out).eval.lines.tolist() == [2, 3]
+    assert prepare("kto", [pair("a", "x", "y")], eval_rows=held_out).eval.lines.tolist() == [3]
+
+
+def test_a_classifier_keeps_a_frequent_text(prepare):
+    rows = [{"text": "thanks" if number % 7 == 0 else f"t{number}", "label": number % 2} for number in range(280)]
+    for seed in range(8):
+        prepared = prepare("rm", rows, validation_split_percentage=50, split_seed=seed)
+        assert all(rows[line - 1]["text"] != "thanks" for line in prepared.eval.lines)
+        assert len(prepared.eval) == 120
+
+
+def test_only_many_rows_make_a_prompt_a_task(sides):
+    rows = [(f"q{number}", "1") for number in range(30)] + [("play", str(number)) for number in range(10)]
+    assert sides("rl", rows, eval_rows=[("q0", "2"), ("play", "3"), ("play", "new")]) == (rows, [("play", "new")])
+
+
+@pytest.mark.parametrize("columns", [{}, {"prompt_row": 0}])
+def test_many_responses_to_a_prompt_are_one_problem(columns, prepare):
+    rows = [{"prompt": f"q{n // 12}", "response": f"r{n}", **dict.fromkeys(columns, n)} for n in range(720)]
+    prepared = prepare("rl", rows, num_held_out=5)
+    assert (len(prepared.train), len(prepared.eval)) == (55 * 12, 5)
+
+
+@pytest.mark.parametrize("stage", ["sft", "rl"])
+def test_a_file_that_is_sorted_by_subset_gives_rows_of_each(stage, prepare):
+    rows = [{"prompt": f"q{n}", "response": f"r{n}", "id": n, "data_source": str(n // 180)} for n in range(200)]
+    train = prepare(stage, rows, validation_split_percentage=10).train
+    texts = [prompt.text for prompt in train] if stage == "rl" else [prompt for prompt, _ in read_back(stage, train)]
+    assert len(texts) == 180
+    assert 14 <= sum(int(text[1:]) >= 180 for text in texts) < 20
+
+
+def test_trained_rows_are_dropped_from_the_tax_text(prepare, tmp_path):
     rows = [{"text": f"text {number}"} for number in range(4)]
-    tax = write_rows(tmp_path / "tax.jsonl", rows[1:])
-    assert trained_rows(tmp_path, DataConfig, rows, tax_path=str(tax)) == [0, 3]
+    trained = trained_digests(prepare("sft", rows[:2]).train)
+
+    def tax_text(own):
+        settings = TaxConfig(tax_path=str(write_rows(tmp_path / "tax.jsonl", own)))
+        return load_tax_text(settings, DataConfig(cache_dir=str(tmp_path / "cache")), BUNDLE, 64, None, trained)
+
+    left = tax_text(rows[1:])
+    texts = [BUNDLE.tokenizer.decode(left.row(row).input_ids, skip_special_tokens=True) for row in range(len(left))]
+    assert texts == ["text 2", "text 3"]
+    with pytest.raises(DataError, match=r"eval\.tax_path: all 2 rows"):
+        tax_text(rows[:2])
 
 
 @pytest.mark.distributed
-def test_a_run_trains_as_on_a_file_without_the_held_out_rows(run_on_ranks, tmp_path):
+def test_a_run_gives_the_results_of_files_without_the_trained_rows(run_on_ranks, tmp_path):
     rows = [{"prompt": "ab", "response": "ab" * number} for number in range(1, 13)]
-    held_out = write_rows(tmp_path / "held_out.jsonl", rows[:4])
-    losses = []
-    for name, own in (("overlapping", rows), ("apart", rows[4:])):
-        overrides = words(write_rows(tmp_path / f"{name}.jsonl", own), data__eval_path=held_out, train__max_steps=2)
+    path = write_rows(tmp_path / "train.jsonl", rows[4:])
+    results = []
+    for name, own in (("overlapping", rows[::-1]), ("apart", rows[3::-1])):
+        held_out = write_rows(tmp_path / f"{name}.jsonl", own)
+        overrides = words(path, data__eval_path=held_out, eval__tax_path=held_out, train__max_steps=2)
         run_on_ranks(2, "tests.support.stage_cases:run_sft", run_dir=str(tmp_path / name), overrides=overrides)
-        losses.append([line["loss"] for line in read_metrics(tmp_path / name) if "loss" in line])
+        results.append([read_metrics(tmp_path / name)[-1][key] for key in ("loss", "eval_loss", "eval_tax_loss")])
         assert not np.isin(np.load(tmp_path / name / HELD_OUT_ROWS), np.load(tmp_path / name / TRAINED_ROWS)).any()
-    assert losses[0]
-    assert losses[0] == pytest.approx(losses[1], rel=1e-4)
+    assert results[0] == pytest.approx(results[1], rel=1e-5)
 
 
 @pytest.mark.parametrize(

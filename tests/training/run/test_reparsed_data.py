@@ -44,7 +44,8 @@ def parse_otherwise(project, stage, num_rows, write=write_data):
     path = project.folder / stage / "data.json"
     stored = json.loads(path.read_text())
     record = stored["datasets"]["data"]
-    record["sources"] = [entry | {"digest": source.digest} for entry in record["sources"]]
+    for entry in record["sources"]:
+        entry |= {"digest": source.digest} if entry["path"] == source.path else {}
     record |= {"parser": "0.1.0/3", "entry": f"{record['digest']}-3"}
     write_json(path, stored)
     update_manifest(path.parent, status="running")
@@ -81,6 +82,40 @@ def test_a_supervised_run_beyond_its_new_end_evaluates_again(stage, project, wor
     assert "eval_loss_before" not in metrics
     assert [line["loss"] for line in read_metrics(run_dir) if line["step"] == logged["step"]] == [logged["loss"]]
     assert_has_weights(run_dir / "earlier_best_model", best)
+
+
+@pytest.mark.parametrize(
+    ("stage", "split"), [("rm", "data.eval_path={}"), ("ppo", "data.eval_path={}"), ("sft", "data.eval_path=null")]
+)
+def test_a_run_continues_without_evaluation_on_rows_that_it_trains_on(stage, split, project, words):
+    """Its training data now has all rows of its evaluation file, or its last rows are others."""
+
+    def write(project, stage, numbers, name="rows.jsonl"):
+        rows = [{"prompt": f"Say {i}", "chosen": "yes", "rejected": "no"} for i in numbers]
+        return write_rows(project.folder / name, rows)
+
+    (project.folder / "reward.py").write_text("def score(prompts, responses):\n    return list(map(len, responses))\n")
+    words += [split.format(write(project, stage, [8, 9], "eval.jsonl"))]
+    words += {
+        "sft": ["data.validation_split_percentage=25", "train.early_stopping.patience=9"],
+        "rm": [],
+        "ppo": [f"reward.sources=[{{type: function, path: {project.folder}/reward.py, function: score}}]"],
+    }[stage]
+    length = "ppo.num_iterations" if stage == "ppo" else "train.max_steps"
+    write(project, stage, range(8))
+    run_dir = project.run(stage, *words, f"{length}=2")
+    parse_otherwise(project, stage, range(9, -1, -1), write)
+
+    for steps in (3, 4):
+        project.run(stage, *words, f"{length}={steps}")
+        manifest = read_manifest(run_dir)
+        update_manifest(run_dir, status="running")
+
+    assert (manifest["status"], len(manifest["data_changes"])) == ("complete", 1)
+    assert [source["kept"] for source in manifest["data"]] == [10]
+    evaluated = [line["step"] for line in read_metrics(run_dir) if {"eval_loss", "eval_reward"} & line.keys()]
+    assert max(evaluated) == 1
+    assert not {"eval_loss", "eval_accuracy", "eval_reward", "eval_gain"} & manifest["metrics"].keys()
 
 
 def test_a_started_run_keeps_pairs_whose_missing_prompt_a_new_run_rejects(project, words):

@@ -184,8 +184,8 @@ def test_the_dry_run_reads_the_text_and_finds_training_rows(policy, text, tmp_pa
     overrides = [*words_from(policy, words(data)), f"eval.tax_path={text}", "eval.tax_rows=4"]
     dry_run(compose("sft", tuple(overrides)).config, 1)
     printed = "".join(capsys.readouterr())
-    assert "2 of 3 training rows are also in eval.tax_path" in printed
-    assert "on 4 rows" in printed
+    assert "2 of 4 rows of eval.tax_path are also trained on" in printed
+    assert "on 2 rows" in printed
 
     write_rows(text, [{"text": ""}])
     with pytest.raises(DataError, match=r"^eval\.tax_path"):

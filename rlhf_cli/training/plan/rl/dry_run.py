@@ -6,11 +6,12 @@ import math
 from collections.abc import Callable
 from functools import partial
 
+import numpy as np
 import torch
 
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.wrapping import print_wrapped
-from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prompts.sequence import longest_prompt
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox
@@ -59,8 +60,8 @@ from rlhf_cli.training.run.automatic import apply_phase
 from rlhf_cli.training.run.commands import command_name
 from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.images import describe_images, for_data, load_text
-from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle
-from rlhf_cli.training.run.data.overlap import without_held_out, without_held_out_prompts
+from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, prepare_rl_prompts
+from rlhf_cli.training.run.data.leakage import prompt_digests, trained_digests
 from rlhf_cli.training.run.data.shown_inputs import WITH_PLACEHOLDER, rl_inputs, show_inputs
 from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text
 from rlhf_cli.training.run.model.teacher_prompts import open_teacher_prompts
@@ -76,13 +77,14 @@ def show_plan[ConfigT: RlConfig](
     describe: Callable[[ConfigT, PreparedPrompts], Rows],
     bundle: TokenizerBundle | None = None,
     prompts: PreparedPrompts | None = None,
+    trained: np.ndarray | None = None,
 ) -> None:
     """Print what a job of `world_size` ranks would do.
 
     Args:
         requested, resolver: The results of `start_dry_run`.
         describe: Returns the lines about the stage's own algorithm.
-        bundle, prompts: Read here, unless the stage has read them.
+        bundle, prompts, trained: Read here, unless the stage has read them. The last are the training rows' digests.
 
     Raises:
         ConfigError: The run cannot fit on this node's GPUs.
@@ -91,11 +93,9 @@ def show_plan[ConfigT: RlConfig](
     config = requested
     toolbox = open_toolbox(config.environment)
     tools_of = toolbox.tools_of if toolbox else None
-    if prompts is None:
-        prompts = prepare_prompts(
-            config.data, bundle.tokenizer, bundle.template, print_wrapped, tools=tools_of, processor=bundle.processor
-        )
-        prompts = without_held_out_prompts(prompts, None)
+    if prompts is None or trained is None:
+        prompts = prepare_rl_prompts(config.data, bundle, print_wrapped, tools_of)
+        trained = prompt_digests(prompts.train)
     bundle = for_data(bundle, prompts, config)
     facts = data_facts(config, bundle.template.name, comparable_bundle(config, bundle), len(prompts.train))
     config = apply_phase(resolver, Phase.DATA, config, facts)
@@ -153,10 +153,10 @@ def show_plan[ConfigT: RlConfig](
     rows += [*describe(config, prompts), describe_batch(config, world_size)]
     num_held_out = min(len(prompts.eval or ()), config.eval.num_prompts)
     rows += describe_evaluations(config, num_held_out)
-    tax_text = load_tax_text(config.eval, config.data, bundle, context_length(models.trained[0].config), None)
-    if tax_text is not None and config.ptx is not None:
+    if config.eval.tax_path is not None and config.ptx is not None:
         ptx_text = load_text(DataConfig(**vars(config.ptx.data)), "ppo.ptx.data.path", bundle, None)
-        without_held_out(ptx_text, config.eval, bundle.tokenizer, None)
+        trained = np.append(trained, trained_digests(ptx_text.train))
+    tax_text = load_tax_text(config.eval, config.data, bundle, context_length(models.trained[0].config), None, trained)
     rows += describe_tax_text(tax_text)
     format = response_format(*bundle[:2])
     limit = config.generation.max_new_tokens

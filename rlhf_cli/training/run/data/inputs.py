@@ -16,6 +16,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_te
 from rlhf_cli.data.prepare.conversations import check_episode_marks, check_marks, trained_template
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
+from rlhf_cli.data.prepare.record import Prepare
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
 from rlhf_cli.data.render.score_token import (
     OWN_TOKEN,
@@ -68,7 +69,7 @@ from rlhf_cli.training.run.data.leakage import (
     trained_digests,
 )
 from rlhf_cli.training.run.data.new_rows import record_held_out
-from rlhf_cli.training.run.data.overlap import without_held_out, without_held_out_prompts
+from rlhf_cli.training.run.data.overlap import prepare_apart
 from rlhf_cli.training.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.training.run.data.shown_inputs import FIRST_ROW, show_inputs, training_inputs
@@ -198,7 +199,8 @@ def prepare_rows(data: TokenSourceConfig, bundle: TokenizerBundle, report: Calla
     if isinstance(data, FeedbackDataConfig):
         prepare = prepare_feedback
     digest = tokenizer_digest(bundle.tokenizer)
-    prepared = prepare(data, bundle.tokenizer, digest, bundle.template, report, bundle.processor)
+    arguments = (bundle.tokenizer, digest, bundle.template, report, bundle.processor)
+    prepared = prepare_apart(data, lambda options: prepare(options, *arguments), report)
     if isinstance(data, TemplatedSourceConfig) and data.LENGTH_KEY:  # otherwise it is not the stage's own data
         check_marks(data, bundle.template, prepared.info)
     return prepared
@@ -219,17 +221,20 @@ def load_rows(data: TokenSourceConfig, bundle: TokenizerBundle, run: Run, role: 
         return prepare(data)
 
 
+def prepare_rl_prompts(
+    data: PromptDataConfig, bundle: TokenizerBundle, report: Callable[[str], None], tools: ToolsOfRow | None
+) -> Any:
+    arguments = (bundle.tokenizer, bundle.template, report, tools, bundle.processor)
+    return prepare_apart(data, lambda options: prepare_prompts(options, *arguments), report)
+
+
 def load_prompts(
     data: PromptDataConfig, bundle: TokenizerBundle, run: Run, tools: ToolsOfRow | None = None
 ) -> PreparedPrompts:
     """The prompts that a run trains on, read by rank 0 for all."""
-
-    def prepare(options: PromptDataConfig) -> PreparedPrompts:
-        return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, tools, bundle.processor)
-
+    prepare: Prepare[PreparedPrompts] = partial(prepare_rl_prompts, bundle=bundle, report=run.say, tools=tools)
     run.announce("reading and tokenizing the prompts")
     prompts = prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)
-    prompts = without_held_out_prompts(prompts, run)
     if run.ranks.is_main:
         record_prompts(run.run_dir, prompts.train, prompts.eval)
         if prompts.eval:
@@ -245,7 +250,7 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
     """
     run.announce("reading and tokenizing the data")
     bundle = load_tokenizer_bundle(config, run.run_dir, run)
-    data = without_held_out(load_rows(config.data, bundle, run, "data"), config.tax, bundle.tokenizer, run)
+    data = load_rows(config.data, bundle, run, "data")
     bundle = bundle.as_applied(config, data)
     run.update_manifest(**bundle.template.manifest_entries, trained_on=bundle.trained_on, data=data.info)
     if isinstance(data, PreparedComparisons):

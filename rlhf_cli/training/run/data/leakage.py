@@ -16,6 +16,7 @@ from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.prompts.sequence import LazyPrompts, Prompt
+from rlhf_cli.data.prompts.split import problem_digests
 from rlhf_cli.data.prompts.table import StoredPrompts
 from rlhf_cli.data.rows import DialogueRow, Message, TrainingRow, row_digest
 from rlhf_cli.errors import ModelError
@@ -74,18 +75,20 @@ def _token_digest(token_ids: np.ndarray) -> int:
     return int.from_bytes(blake2b(token_ids.astype("<i4").tobytes(), digest_size=8).digest(), "little")
 
 
-def prompt_digests(prompts: Sequence[Prompt]) -> np.ndarray:
-    """Return the `row_digest` (N,) of prompts from `prepare_prompts`."""
+def prompt_digests(prompts: Sequence[Prompt], of_problems: bool = False) -> np.ndarray:
+    """Return the `row_digest` (N,) of prompts from `prepare_prompts`, or their `problem_digests`."""
     assert isinstance(prompts, LazyPrompts)
     assert isinstance(prompts.table, StoredPrompts)
-    return np.asarray(prompts.table.index["digest"][prompts.row_numbers])
+    index = prompts.table.index
+    return np.asarray((problem_digests(index) if of_problems else index["digest"])[prompts.row_numbers])
 
 
 def record_prompts(run_dir: Path, train: Sequence[Prompt], held_out: Sequence[Prompt] | None) -> None:
     """Store the digests of a run's training prompts, and warn if an earlier RL run has its held-out ones."""
-    save_row_digests(run_dir, prompt_digests(train))
+    save_row_digests(run_dir, np.append(prompt_digests(train), prompt_digests(train, of_problems=True)))
     if held_out:
-        for leak in find_leaked(run_dir, prompt_digests(held_out), np.arange(len(held_out)), NOT_ANCESTORS):
+        problems = prompt_digests(held_out, of_problems=True)
+        for leak in find_leaked(run_dir, problems, np.arange(len(held_out)), NOT_ANCESTORS):
             if leak.rows and leak.run_dir != str(run_dir):
                 _warn_of_leak(leak, len(held_out))
 

@@ -1,138 +1,85 @@
-"""Remove from training the rows that a run evaluates on. All ranks call these; `run` is None in a dry run."""
+"""Drop from an evaluation the rows that training also has. Training never loses a row to it."""
 
 from __future__ import annotations
 
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from typing import Any, cast
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import compress
+from typing import Any
 
 import numpy as np
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.common.wrapping import print_wrapped
-from rlhf_cli.data.arrays import ComparisonRows, TokenRows
-from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.data.prepare.text import PreparedText, text_examples
-from rlhf_cli.data.prompts.sequence import Prompt, select_prompts
-from rlhf_cli.data.read.sources import open_sources
-from rlhf_cli.data.render.tokenize import make_encoder
-from rlhf_cli.distributed.ranks import from_main
-from rlhf_cli.errors import DataError
+from rlhf_cli.data.prompts.sequence import select_prompts
+from rlhf_cli.data.read.sources import SourceError, eval_paths
 from rlhf_cli.ops.sampling import mix_64
-from rlhf_cli.options.schema import DataConfig
-from rlhf_cli.options.schema.sections import TaxConfig
-from rlhf_cli.training.run.data.as_started import conventions_of
-from rlhf_cli.training.run.data.leakage import prompt_digests, row_digests
-from rlhf_cli.training.run.session import Run
+from rlhf_cli.options.schema import FeedbackDataConfig, LearningSourceConfig
+from rlhf_cli.training.run.data.leakage import prompt_digests, row_digests, trained_digests
 
-HELD_OUT = "held out"
-TAX = "in eval.tax_path"
-ADVICE = {
-    HELD_OUT: (
-        "Name other rows with data.eval_path or data.eval_split, or train without evaluation: remove those options,"
-        " and set data.validation_split_percentage=0"
-    ),
-    TAX: "Set eval.tax_path to other text, or remove it",
-}
+NUM_DROPPED = "dropped_from_evaluation"  # in the statistics of the first source
+NO_EVALUATION = {"eval_path": None, "eval_split": None, "validation_split_percentage": 0.0, "num_held_out": 0}
 
 
-@dataclass
-class TaxDataConfig(DataConfig):
-    LENGTH_KEY = ""
+def without_evaluation(data: LearningSourceConfig) -> dict[str, Any]:
+    return {name: value for name, value in NO_EVALUATION.items() if hasattr(data, name)}
 
 
-def without_held_out[DatasetT: PreparedText | PreparedComparisons](
-    data: DatasetT, tax: TaxConfig, tokenizer: Any, run: Run[Any] | None
-) -> DatasetT:
-    """Return the data without the training rows that have a text of an evaluation row or of `eval.tax_path`.
+def prepare_apart(data: Any, prepare: Callable[[Any], Any], report: Callable[[str], None]) -> Any:
+    """Return `prepare(data)` without the evaluation rows that are trained on.
 
     Raises:
-        DataError: No training row is left.
+        SourceError: No row of named evaluation data is left.
     """
-    if keeps_overlap(run):
-        return data
-    train: Any = data.train
-    if data.eval is not None:
-        is_held_out = np.isin(_row_keys(train), _row_keys(data.eval))
-        shares_text = _has_any(train, row_digests(data.eval)[0])
-        train = _without(train, _removed(is_held_out, shares_text, "response"), HELD_OUT, run)
-    if tax.tax_path is not None:
-        digests = _tax_digests(tax, tokenizer) if run is None else from_main(lambda: _tax_digests(tax, tokenizer))
-        train = _without(train, _has_any(train, digests), TAX, run)
-    return cast(DatasetT, data._replace(train=train))
+    prepared = prepare(data)
+    is_trained = np.zeros(0, np.bool_) if prepared.eval is None else trained_eval_rows(data, prepared)
+    if is_trained.all() and eval_paths(data):
+        problem = f"all {len(is_trained):,} evaluation rows are also in data.path, so none is held out"
+        advice = "Name other rows, remove these from data.path, or train without evaluation"
+        key = "data.eval_path" if data.eval_path else "data.eval_split"
+        raise SourceError(key, f"{problem}. {advice}", without_evaluation(data))
+    if is_trained.all() and (len(is_trained) or data.validation_split_percentage):
+        problem = "the split leaves no usable row that training does not also have"
+        notify("no_held_out", f"{problem}, so the run trains on all rows and has no held-out result")
+        return prepared if prepared.eval is None else prepare(replace(data, **without_evaluation(data)))
+    if not is_trained.any():
+        return prepared
+    report_dropped(is_trained, "evaluation rows", report)
+    first, *others = prepared.info
+    prepared = prepared._replace(info=[first | {NUM_DROPPED: int(is_trained.sum())}, *others])
+    if not isinstance(prepared, PreparedPrompts):
+        return prepared._replace(eval=prepared.eval.select(~is_trained))
+    held_out = select_prompts(prepared.eval or (), np.flatnonzero(~is_trained))
+    return prepared._replace(eval=held_out, eval_paths=list(compress(prepared.eval_paths, ~is_trained)))
 
 
-def without_held_out_prompts(prompts: PreparedPrompts, run: Run[Any] | None) -> PreparedPrompts:
-    """Return the prompts without those for training that are also held out. Raises DataError if none is left."""
-    if keeps_overlap(run) or not prompts.eval:
-        return prompts
-    shares_text = np.isin(prompt_digests(prompts.train), prompt_digests(prompts.eval))
-    if not shares_text.any():
-        return prompts
-    held_out = set(map(_problem, prompts.eval))
-    is_held_out = shares_text.copy()
-    is_held_out[shares_text] = [_problem(prompts.train[int(i)]) in held_out for i in np.flatnonzero(shares_text)]
-    removed = _removed(is_held_out, shares_text, "prompt")
-    _report(int(removed.sum()), len(removed), HELD_OUT, run)
-    return prompts._replace(train=select_prompts(prompts.train, np.flatnonzero(~removed)))
+def report_dropped(is_trained: np.ndarray, what: str, report: Callable[[str], None]) -> None:
+    report(f"data: {is_trained.sum():,} of {len(is_trained):,} {what} are also trained on, and are not evaluated")
 
 
-def keeps_overlap(run: Run[Any] | None) -> bool:
-    return bool(conventions_of(run).get("trains_on_held_out"))
+def trained_eval_rows(data: LearningSourceConfig, prepared: Any) -> np.ndarray:
+    """Return a mask (N,) of the evaluation rows with a trained problem, text, or comparison of two texts."""
+    train = prepared.train
+    held_out = prepared.eval
+    if isinstance(prepared, PreparedPrompts):
+        return np.isin(prompt_digests(held_out, of_problems=True), prompt_digests(train, of_problems=True))
+    if not isinstance(train, ComparisonRows):
+        return np.isin(held_out.row_digests, trained_digests(train))
+    if isinstance(data, FeedbackDataConfig) or prepared.labels:
+        digests, owners = row_digests(held_out)
+        trained = trained_digests(train)
+    else:
+        digests, owners = _pairs(held_out)
+        trained, rows = _pairs(train)
+        trained = trained[train.repeats[rows] > 0]
+    return np.isin(np.arange(len(held_out)), owners[np.isin(digests, trained)])
 
 
-def _removed(is_held_out: np.ndarray, shares_text: np.ndarray, part: str) -> np.ndarray:
-    """Choose the training rows to remove, (N,) bool.
-
-    If most of the other rows share a text with a held-out row, the dataset combines a few texts in many ways, such as
-    all pairs of a list, or one prompt for every task of an environment. Then only the held-out rows themselves go.
-    """
-    num_others = int((~is_held_out).sum())
-    num_sharing = int((shares_text & ~is_held_out).sum())
-    if 2 * num_sharing <= num_others:
-        return shares_text
-    problem = f"{num_sharing} of {num_others} training rows share a {part} with a held-out row"
-    notify("eval_leakage", f"{problem}, so evaluation says little about new {part}s. Put some into data.eval_path.")
-    return is_held_out
-
-
-def _without(train: Any, removed: np.ndarray, why: str, run: Run[Any] | None) -> Any:
-    """Return `TokenRows` or `ComparisonRows` in which no batch has the `removed` (N,) ones."""
-    is_trained = train.repeats > 0
-    _report(int((removed & is_trained).sum()), int(is_trained.sum()), why, run)
-    return replace(train, repeats=train.repeats * ~removed)
-
-
-def _report(num_removed: int, num_rows: int, why: str, run: Run[Any] | None) -> None:
-    if num_removed == num_rows:
-        raise DataError(f"data.path: all {num_rows:,} training rows are also {why}, so none is left. {ADVICE[why]}")
-    if num_removed:
-        say = print_wrapped if run is None else run.say
-        say(f"data: {num_removed:,} of {num_rows:,} training rows are also {why}, and are removed from training")
-
-
-def _row_keys(rows: TokenRows | ComparisonRows) -> np.ndarray:
-    """Return a digest (N,) of each row's texts, in any order."""
-    if isinstance(rows, TokenRows):
-        return rows.row_digests
-    return np.add.reduceat(mix_64(np.asarray(rows.sequence_digests)), rows.groups[:-1])  # wraps around
-
-
-def _has_any(rows: TokenRows | ComparisonRows, digests: np.ndarray) -> np.ndarray:
-    """Return whether each row has a text with one of these digests, (N,)."""
-    found = np.isin(row_digests(rows)[0], digests)
-    return found if isinstance(rows, TokenRows) else np.logical_or.reduceat(found, rows.groups[:-1])
-
-
-def _problem(prompt: Prompt) -> int:
-    return hash(repr((prompt.token_ids.tobytes(), prompt.images, sorted(prompt.columns.items()))))
-
-
-def _tax_digests(tax: TaxConfig, tokenizer: Any) -> np.ndarray:
-    data = TaxDataConfig(path=tax.tax_path, limit=tax.tax_rows, images="ignore")
-    digests = []
-    with suppress(DataError):  # `load_tax_text` reports it
-        examples = text_examples(data, open_sources(data, data.path), make_encoder(tokenizer, None))
-        digests = [example.digests[0] for example in examples]
-    return np.array(digests, np.uint64)
+def _pairs(rows: ComparisonRows) -> tuple[np.ndarray, np.ndarray]:
+    """Return a digest of every two texts of a row, in any order, and the number of that row."""
+    texts = mix_64(np.asarray(rows.sequence_digests))
+    owners = rows.owners
+    firsts = {step: np.flatnonzero(owners[:-step] == owners[step:]) for step in range(1, rows.counts.max())}
+    digests = [texts[first] + texts[first + step] for step, first in firsts.items()]  # wraps around
+    return np.concatenate(digests), owners[np.concatenate(list(firsts.values()))]

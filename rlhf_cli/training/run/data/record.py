@@ -56,7 +56,7 @@ def _load[PreparedT: Prepared](
     elif record.parser == parser_version() and not (data.cell_types != "auto" and had_untyped_cells(run)):
         prepared, record = _load_unchanged(run, data, prepare, record)
     else:
-        prepared, record = parse_again(run, data, prepare, record)
+        prepared, record = parse_again(run, data, prepare, record, has_sides=role == "data")
     if run.ranks.is_main:
         _write_record(run.run_dir, role, record)
     return cast(PreparedT, prepared._replace(digest=record.run_digest))

@@ -7,7 +7,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, Prepared, Record, data_changed, edited_files, record_of
 from rlhf_cli.data.read.sources import SourceError
@@ -15,15 +18,22 @@ from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import DataError
 from rlhf_cli.runs.input_files import MODEL_KINDS, current_stamps, differs, recorded_inputs
 from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
+from rlhf_cli.training.run.data.leakage import TRAINED_ROWS, prompt_digests, trained_digests
+from rlhf_cli.training.run.data.new_rows import HELD_OUT_ROWS
+from rlhf_cli.training.run.data.overlap import NUM_DROPPED, without_evaluation
 from rlhf_cli.training.run.session import Run
 
 COUNTS = {"kept": "rows", "sequences": "sequences", "tokens": "tokens", "trained_tokens": "trained tokens"}
 
 
 def parse_again[PreparedT: Prepared](
-    run: Run[Any], data: Any, prepare: Prepare[PreparedT], old: Record
+    run: Run[Any], data: Any, prepare: Prepare[PreparedT], old: Record, has_sides: bool
 ) -> tuple[PreparedT, Record]:
-    """Return the data and its new record, and report how it differs. Raises CheckpointError for an edited input."""
+    """Return the data and its new record, and report how it differs. Raises CheckpointError for an edited input.
+
+    Args:
+        has_sides: Whether this is the data that the run divides into training and evaluation.
+    """
     prepared, options = _parse_leniently(data, prepare, old)
     new = record_of(prepared, old.run_digest, options)
     may_differ = new.digest != old.digest and (old.entry is None or new.entry != old.entry)
@@ -32,12 +42,29 @@ def parse_again[PreparedT: Prepared](
     edited = edited_inputs(run, old, new)
     if edited or (may_differ and has_same_reading):
         raise data_changed(run.run_dir, edited)
+    has_new_rows, evaluates_old_rows = _compare_sides(run, prepared) if has_sides else (False, False)
+    if evaluates_old_rows:
+        notify("no_held_out", "the run has trained on rows that are now held out, so it continues without evaluation")
+        options = options | without_evaluation(data)
+        prepared = prepare(replace(data, **options))
+        new = record_of(prepared, old.run_digest, options)
     changes = list(_changed_counts(old, new))
-    if may_differ and (old.entry or isinstance(prepared, PreparedPrompts)) and not changes:
+    if (has_new_rows or (may_differ and (old.entry or isinstance(prepared, PreparedPrompts)))) and not changes:
         changes = ["the counts are the same, but some rows may differ"]
     if changes:
         _report_changes(run, changes)
     return prepared, new
+
+
+def _compare_sides(run: Run[Any], prepared: Any) -> tuple[bool, bool]:
+    """Return whether some training rows are new to the run, and whether some have moved to the evaluation."""
+    if not is_file(run.run_dir / TRAINED_ROWS):
+        return False, False
+    trained = np.load(run.run_dir / TRAINED_ROWS)
+    held_out = np.load(file) if is_file(file := run.run_dir / HELD_OUT_ROWS) else trained[:0]
+    digests: Any = prompt_digests if isinstance(prepared, PreparedPrompts) else trained_digests
+    have_moved = prepared.eval is not None and np.isin(digests(prepared.eval), np.setdiff1d(trained, held_out)).any()
+    return not np.isin(digests(prepared.train), trained).all(), bool(have_moved)
 
 
 def edited_inputs(run: Run[Any], old: Record, new: Record) -> list[str]:
@@ -85,6 +112,8 @@ def _changed_counts(old: Record, new: Record) -> Iterator[str]:
             for key, unit in COUNTS.items()
             if key in then and key in now and then[key] != now[key]
         ]
+        if then.get(NUM_DROPPED) != now.get(NUM_DROPPED):
+            changed.append(f"{now.get(NUM_DROPPED, 0):,} evaluation rows are also trained on")
         if then.get("digest") != now["digest"]:
             changed.insert(0, "its files differ")
         if changed:
