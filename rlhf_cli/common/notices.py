@@ -56,7 +56,7 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "eval_leakage": Kind(RESULT, CHECK, "Most training rows share a prompt or a response with a held-out row.", True),
+    "eval_leakage": Kind(RESULT, CHECK, "In a run of an earlier release, held-out rows overlap with training.", True),
     "inherited_leakage": Kind(RESULT, CHECK, "An earlier stage trained on held-out rows."),
     "overlong_rows": Kind(RESULT, CHECK, "Rows exceeded the context length, or at least 5% were too long or bad."),
     "unused_path": Kind(WARNING, CHECK, "Training or evaluation does not use a file, a split, or the new rows."),
@@ -97,7 +97,7 @@ KINDS = {
     "ended_drop": Kind(RESULT, ALARM, "Fewer responses end.", True),
     "select_by_drop": Kind(RESULT, ALARM, "The reward rose while `eval.select_by` fell.", True),
     "few_steps": Kind(WARNING, CHECK, "The dry run plans fewer than 20 optimizer steps."),
-    "no_held_out": Kind(WARNING, CHECK, "There are too few prompts to hold any out.", True),
+    "no_held_out": Kind(WARNING, CHECK, "No row is left to evaluate on.", True),
     "changed_input": Kind(
         WARNING, CHECK, "An input, a setting or an adapter's base differs from that of the earlier run."
     ),
