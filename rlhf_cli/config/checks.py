@@ -181,7 +181,7 @@ def _check_data(problems: Problems, config: schema.StageConfig, options: dict[st
             if config.READS_SAMPLES and is_run(Path(path)):
                 continue  # it takes samples of runs that have made no rows
             try:
-                open_source(schema.SourceConfig(), path, key=key, split="")
+                open_source(schema.SourceConfig(strict=False), path, key=key, split="")
             except SourceError as error:
                 problems.append(error.problem)
             except RlhfError as error:

@@ -78,7 +78,7 @@ def _section(config: Any, option: str) -> Any:
 def _source(config: Any, named: Input) -> Source:
     option = named.option.partition(" ")[0]
     section = _section(config, option)
-    data = section if isinstance(section, SourceConfig) else SourceConfig()
+    data = section if isinstance(section, SourceConfig) else SourceConfig(strict=False)
     return open_source(data, named.path, key=f"data.{option.rpartition('.')[2].partition('[')[0]}", split=named.split)
 
 

@@ -185,7 +185,7 @@ def files_of(named: Input) -> dict[str, Path]:
     else:
         try:
             paths = list(local_files(str(place), named.split))
-        except RlhfError:  # it is gone, or it is a training run, whose samples come from its model
+        except RlhfError, FileNotFoundError:  # it is gone, or it is a training run, whose samples come from its model
             return model_files(model_folder(named)) if named.run_dir else {}
         if is_run(place):  # SFT may read another of its files
             paths = list(dict.fromkeys([*paths, *map(rows_to_imitate, paths)]))

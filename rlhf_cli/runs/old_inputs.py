@@ -42,7 +42,7 @@ def _has_other_data(run_dir: Path, manifest: Mapping[str, Any], written: str, na
     # Releases differ in which files of a directory they read.
     if digests and (is_file(named.place) or named.run_dir):
         with suppress(DataError):
-            return open_source(SourceConfig(), str(named.place)).digest not in digests
+            return open_source(SourceConfig(strict=False), str(named.place)).digest not in digests
     return False
 
 

@@ -76,7 +76,11 @@ def test_a_local_copy_has_the_rows_that_datasets_reads(tmp_path, split):
         (["my_train_1", "my_train_2", "my_val"], "train", ["my_train_1", "my_train_2"]),
         (["my_train", "my_val"], "validation", ["my_val"]),
         (["train_en", "train_de", "test_en"], "train_de", ["train_de"]),
-        (["train_pairs", "test_pairs"], "train", ["train_pairs"]),
+        (["train_pairs", "test_pairs"], "train_pairs", ["train_pairs"]),
+        (["train_pairs", "weight_training"], "train", ["train_pairs", "weight_training"]),
+        (["a.train-1-of-2", "a.train-2-of-2", "a.dev"], "train", ["a.train-1-of-2", "a.train-2-of-2"]),
+        (["a_train-00000-of-00001", "a_test-00000-of-00001"], "test", ["a_test-00000-of-00001"]),
+        (["train/web_dev", "test/a"], "train", ["train/web_dev"]),
         (["train/a", "train/b", "test/a"], "test", ["test/a"]),
         (["eval_code", "eval_math"], "train", ["eval_code", "eval_math"]),
         (["dev", "test"], "test", ["test"]),
@@ -89,6 +93,25 @@ def test_splits_follow_from_names(tmp_path, names, split, expected):
     assert files_read(repository(tmp_path, *names), split) == expected
 
 
+@pytest.mark.parametrize(
+    ("names", "unclear"),
+    [
+        (["cooking", "web_dev", "unit_test_writing"], "unit_test_writing.jsonl, web_dev.jsonl"),
+        (["web_design", "web_dev"], "web_dev.jsonl"),
+        (["train", "test_writing"], "test_writing.jsonl"),
+        (["train", "test", "extra"], "extra.jsonl"),
+        (["train", "test", "train_more"], "train_more.jsonl"),
+        (["cooking-00000-of-00001", "web_dev-00000-of-00001"], "web_dev-00000-of-00001.jsonl"),
+    ],
+)
+def test_a_word_in_a_name_does_not_take_a_file_from_training(tmp_path, names, unclear):
+    path = str(repository(tmp_path, *names))
+    with pytest.raises(SourceError, match=rf"{unclear}.*data\.strict=false"):
+        open_source(DataConfig(), path)
+    assert [file.stem for file in open_source(DataConfig(strict=False), path).files] == names[:1]
+    assert len(open_source(DataConfig(), f"{path}/*.jsonl").files) == len(names)
+
+
 def test_splits_and_configurations_of_a_dataset_card(tmp_path):
     repository(tmp_path, "rows/a1", "rows/a2", "rows/b", "rows/c")
     (tmp_path / "README.md").write_text(CARD)
@@ -97,7 +120,8 @@ def test_splits_and_configurations_of_a_dataset_card(tmp_path):
     assert files_read(f"{tmp_path}:hard") == ["rows/c"]
     with pytest.raises(DataError, match="main, hard"):
         files_read(tmp_path)
-    assert files_read(repository(tmp_path, "own")) == ["own"]
+    with pytest.raises(DataError, match=r"main, hard.*data\.strict=false.*own\.jsonl"):
+        files_read(repository(tmp_path, "own"))
 
 
 def test_a_file_that_is_named_as_held_out_is_never_trained_on(tmp_path):
@@ -107,6 +131,8 @@ def test_a_file_that_is_named_as_held_out_is_never_trained_on(tmp_path):
     mixed = str(repository(tmp_path / "mixed", "demos", "test", "more"))
     assert names(DataConfig(path=mixed)) == ["demos", "more"]
     assert names(SourceConfig(path=mixed)) == ["demos", "more", "test"], "scoring trains on nothing"
+    shards = str(repository(tmp_path / "shards", "a_train-00000-of-00001", "a_test-00000-of-00001"))
+    assert names(DataConfig(path=shards)) == ["a_train-00000-of-00001"]
     only = str(repository(tmp_path / "only", "test"))
     with pytest.raises(SourceError, match=r"data\.split=test"):
         names(DataConfig(path=only))

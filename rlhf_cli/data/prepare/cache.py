@@ -32,7 +32,7 @@ INFO = "info.json"
 # Columns of end positions, which begin with a 0, and the column that they index.
 ENDS_IN = {"offsets": "input_ids", "groups": "ranks", "image_offsets": "image_digests"}
 # The parser version, in every entry's name. Raise it when the same files and settings give other tokens or digests.
-READING = 11
+READING = 12
 # Options that are not in an entry's digest by name. Files, images, template and filters enter it by content, and the
 # others do not change the tokens. Every other option of `data` is in it.
 BESIDE_TOKENS = {
@@ -54,6 +54,8 @@ def token_settings(data: SourceConfig) -> dict[str, Any]:
         settings["overlong"] = settings["overlong"] or "drop"
     if settings.get("allow_missing_prompt"):  # as before the option existed, so that those digests stay the same
         del settings["allow_missing_prompt"]
+    if not data.strict:  # likewise
+        del settings["strict"]
     if not data.has_row_weights:  # likewise
         settings.pop("row_weights", None)
     if isinstance(data, LearningSourceConfig) and not (data.splits_each_path and data.splits_rows):  # likewise

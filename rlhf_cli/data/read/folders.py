@@ -1,26 +1,31 @@
-"""Choose the data files of a folder: skip stray files, and find the splits of a local copy of a Hub repository."""
+"""Choose the data files of a folder: their splits, and the files whose purpose is unclear."""
 
 from __future__ import annotations
 
 import glob
 import re
+import stat
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import parse_yaml
+from rlhf_cli.common.presence import entries, is_dir, is_file
+from rlhf_cli.data.read.image_sources import EXTENSION
 from rlhf_cli.data.read.streams import file_type
 from rlhf_cli.errors import DataError
 
 TEXT_TYPES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".txt")
 BINARY_TYPES = (".parquet", ".xlsx")
 READABLE = f"supported are {' '.join(TEXT_TYPES)} (also with .gz), {' and '.join(BINARY_TYPES)}"
-# Hidden files, the lock files of Office, and what Windows and the datasets library leave in a folder.
-LITTER = re.compile(r"\..*|~\$.*|__.*|thumbs\.db|desktop\.ini|dataset_infos?\.json", re.IGNORECASE)
+# Hidden files, the lock files of Office, and what Windows, Spark and the datasets library leave in a folder.
+LITTER = re.compile(r"\..*|~\$.*|__.*|_success|thumbs\.db|desktop\.ini|dataset_infos?\.json", re.IGNORECASE)
 DOCUMENTATION = re.compile(r"(readme|licen[cs]e|copying|citation|changelog)(\.\w+)?", re.IGNORECASE)
+PROGRAM_TYPES = (".py", ".sh", ".ipynb", ".yaml", ".yml", ".toml")
 SHARD = re.compile(r"(\w+)-\d{5}-of-\d{5}")
 HELD_OUT = r"test|testing|validation|valid|val|eval|evaluation|dev"
 SPLIT_WORD = re.compile(rf"(?<![a-z])(train|training|{HELD_OUT})(?![a-z])")
+SPLIT_FILE = re.compile(rf"(?P<prefix>.*){SPLIT_WORD.pattern}(?:[\W_\d]|of(?=[-_]?\d))*")  # without the extension
 SPLIT_SPELLINGS = {"training": "train", "testing": "test", "valid": "validation", "val": "validation"}
 FRONT_MATTER = re.compile(r"---\n(.*?)\n---", re.DOTALL)
 
@@ -28,18 +33,33 @@ Splits = dict[str, list[Path]]
 Warn = Callable[[str], None]
 
 
+class SplitsByName(Splits):
+    """Splits that follow from words in the names of files."""
+
+
 def is_data_file(file: Path) -> bool:
     return file_type(file) in TEXT_TYPES or file.suffix.lower() in BINARY_TYPES
 
 
 def matching_files(pattern: str) -> list[Path]:
+    """Return the files of a pattern, as a shell finds them. Raises OSError for a folder that it would omit."""
+    place = Path(pattern, "*") if pattern.endswith("**") else Path(pattern)
+    for part in (place, *place.parents[:-1]):
+        for folder in map(Path, glob.glob(str(part.parent), recursive=True)):
+            folder.stat()
+            entries(folder, part.name.replace("**", "."))
     files = map(Path, sorted(glob.glob(pattern, recursive=True)))
-    return [file for file in files if file.is_file() and not file.name.startswith("~$")]
+    return [file for file in files if not file.name.startswith("~$") and _is_listed_file(file)]
 
 
-def data_files(files: Iterable[Path], warn: Warn) -> list[Path]:
-    """Return the data among the files of one folder, and warn about skipped files that may hold data."""
-    files = [file for file in files if not (LITTER.fullmatch(file.name) or DOCUMENTATION.fullmatch(file.name))]
+def _is_listed_file(path: Path) -> bool:
+    """Raises OSError for a link that leads nowhere, which may be a shard on a volume that is not mounted."""
+    return stat.S_ISREG(path.stat().st_mode)
+
+
+def _files_in(folder: Path, warn: Warn) -> list[Path]:
+    """Return the data among the files of one folder, and report the other files that may hold data."""
+    files = [file for file in entries(folder, "*") if _may_hold_data(file) and _is_listed_file(file)]
     readable = {file for file in files if is_data_file(file) and file.stat().st_size}
     tables = {file.with_suffix("") for file in readable if file_type(file) not in (".txt", ".xlsx")}
     has_rows = any(file_type(file) != ".txt" for file in readable)
@@ -49,14 +69,19 @@ def data_files(files: Iterable[Path], warn: Warn) -> list[Path]:
         if file not in readable:
             skipped.setdefault("empty" if is_data_file(file) else "not a supported type", []).append(file)
         elif file_type(file) == ".xlsx" and file.with_suffix("") in tables:
-            skipped.setdefault("its export of the same name is read", []).append(file)
+            skipped.setdefault("beside a table of the same name", []).append(file)
         elif file_type(file) == ".txt" and has_rows:
-            skipped.setdefault("plain text among files of rows; list it separately to read it", []).append(file)
+            skipped.setdefault("plain text among files of rows", []).append(file)
         else:
             used.append(file)
     for reason, group in skipped.items():
-        warn(f"{group[0].parent}: skipped {short_list(file.name for file in group)} ({reason})")
+        warn(f"{group[0].parent}: would not read {short_list(file.name for file in group)} ({reason})")
     return used
+
+
+def _may_hold_data(file: Path) -> bool:
+    is_other = file.suffix.lower() in PROGRAM_TYPES or EXTENSION.fullmatch(file.suffix)
+    return not (is_other or LITTER.fullmatch(file.name) or DOCUMENTATION.fullmatch(file.name))
 
 
 def short_list(names: Iterable[str], most: int = 5) -> str:
@@ -72,14 +97,14 @@ def folder_splits(folder: Path, config: str | None, warn: Warn) -> Splits:
     if (declared := _declared_splits(folder, config, warn)) is not None:
         return declared
     if config is not None:
-        if not (folder / config).is_dir():
+        if not is_dir(folder / config):
             raise DataError(f"{folder} has no configuration {config!r}: neither in README.md nor as a subfolder")
         folder = folder / config
     files = _files_in(folder, warn)
-    if not files and (folder / "data").is_dir():
+    if not files and is_dir(folder / "data"):
         return folder_splits(folder / "data", None, warn)
     if not files:
-        subfolders = [path for path in sorted(folder.iterdir()) if path.is_dir() and SPLIT_WORD.match(path.name)]
+        subfolders = [path for path in entries(folder, "*") if SPLIT_WORD.match(path.name) and is_dir(path)]
         splits = {subfolder.name: _files_in(subfolder, warn) for subfolder in subfolders}
         return splits or {"": _subset_files(folder)}
     return _splits_by_name(files, warn)
@@ -87,28 +112,39 @@ def folder_splits(folder: Path, config: str | None, warn: Warn) -> Splits:
 
 def _subset_files(folder: Path) -> list[Path]:
     """LLMBar has a dataset.json in a folder for each subset. Folders that are named after splits are no subsets."""
-    files = sorted(folder.rglob("dataset.json"))
+    files = entries(folder, "**/dataset.json")
     return [] if any(SPLIT_WORD.search(str(file.relative_to(folder)).lower()) for file in files) else files
 
 
-def _files_in(folder: Path, warn: Warn) -> list[Path]:
-    return data_files(sorted(path for path in folder.iterdir() if path.is_file()), warn)
-
-
 def _splits_by_name(files: list[Path], warn: Warn) -> Splits:
-    splits: Splits = {}
+    splits = SplitsByName()
     for file in files:
         splits.setdefault(_split_name(file), []).append(file)
     has_training = any(name.startswith("train") for name in splits)
     if has_training and (held_out_splits(splits) or all(SHARD.match(file.name) for file in files)):
         if others := splits.pop("", None):
-            warn(f"{others[0].parent}: skipped {short_list(file.name for file in others)} (not named after a split)")
+            warn(f"{others[0].parent}: would not read {short_list(file.name for file in others)} (in no split)")
         return splits
-    return {"": files} if has_training else splits | {"": files}
+    return {"": files} if has_training else SplitsByName(splits | {"": files})
 
 
 def held_out_splits(splits: Splits) -> list[str]:
-    return [name for name in splits if re.match(rf"({HELD_OUT})(_|$)", name)]
+    return [name for name in splits if re.search(rf"^({HELD_OUT})_|(^|_)({HELD_OUT})$", name)]
+
+
+def unclear_names(splits: Splits) -> list[str]:
+    """Return the names that have a split's word and more than shard numbers and a prefix that all files share."""
+    names = sorted({file.name for files in splits.values() for file in files if isinstance(splits, SplitsByName)})
+    matches = {name: SPLIT_FILE.fullmatch(Path(name.lower().removesuffix(".gz")).stem) for name in names}
+    prefixes = {found and found["prefix"] for found in matches.values()}
+
+    def is_clear(name: str) -> bool:
+        if SHARD.match(name) and (SPLIT_WORD.match(name) or "train" in splits):  # on the Hub, a split has any name
+            return True
+        found = matches[name]
+        return (not found["prefix"] or len(prefixes) == 1) if found else not SPLIT_WORD.search(name.lower())
+
+    return [name for name in names if not is_clear(name)]
 
 
 def _split_name(file: Path) -> str:
@@ -126,7 +162,8 @@ def _split_name(file: Path) -> str:
 
 def choose_split(splits: Splits, name: str, folder: str) -> list[Path]:
     """Return the files of a split. Raises DataError if the folder has splits, but not this one."""
-    for candidate in (name, SPLIT_SPELLINGS.get(name), ""):
+    prefixed = [other for other in held_out_splits(splits) if other.endswith(f"_{name}")]
+    for candidate in (name, SPLIT_SPELLINGS.get(name), *prefixed, ""):
         if candidate in splits:
             return splits[candidate]
     similar = [other for other in splits if other.startswith(f"{name}_")]
@@ -140,7 +177,7 @@ def choose_split(splits: Splits, name: str, folder: str) -> list[Path]:
 def _declared_splits(folder: Path, config: str | None, warn: Warn) -> Splits | None:
     """Read `configs:` in the header of a dataset card. Returns None if there is no such declaration."""
     card = folder / "README.md"
-    header = FRONT_MATTER.match(card.read_text("utf-8-sig", errors="replace")) if card.is_file() else None
+    header = FRONT_MATTER.match(card.read_text("utf-8-sig", errors="replace")) if is_file(card) else None
     if header is None or not re.search(r"^configs:", header[1], re.MULTILINE):
         return None
     try:
@@ -153,7 +190,7 @@ def _declared_splits(folder: Path, config: str | None, warn: Warn) -> Splits | N
         return splits
     choices = short_list(configs, 20)
     if config is None and any(map(is_data_file, folder.iterdir())):
-        warn(f"{folder}: reading the files in it, not one of the configurations in README.md ({choices})")
+        warn(f"{folder}: would read the files in it, not one of the configurations in README.md ({choices})")
         return None
     if name in configs:
         raise DataError(f"{folder} lacks the files that its README.md lists for the configuration {name!r}")

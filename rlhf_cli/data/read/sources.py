@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
 import zlib
@@ -59,6 +60,8 @@ LFS_POINTER = b"version https://git-lfs"
 
 Position = tuple[int, int]  # the number of a source, and of a row in it
 
+log = logging.getLogger(__name__)
+
 
 class SourceError(DataError):
     """A path that cannot be used. `problem` holds the option that names it and the reason.
@@ -84,6 +87,7 @@ class SourceStats:
         kept: Rows left after all filters, which have `sequences`, `tokens` and `trained_tokens` (those with a loss).
         images: Of these rows. `image_tokens` of the `tokens` hold their features.
         images_digest: Of the images of all rows that were read.
+        unread_image: The place and the column of the first image that a row without images leaves unread.
         dropped: Number of rows for each reason.
         skipped: The part of `dropped` that `data.on_bad_row` has skipped.
         overlong: Number of rows that were kept with "truncate" or "split".
@@ -109,6 +113,7 @@ class SourceStats:
     images: int = 0
     image_tokens: int = 0
     images_digest: str = ""
+    unread_image: str = ""
     longest: int = 0
     cell_types: dict[str, str] = field(default_factory=dict)
     warnings: dict[str, str] = field(default_factory=dict)
@@ -224,7 +229,7 @@ class Source:
         del info["listed_columns"]
         if not trained:
             del info["trained_tokens"]
-        of_images = ("images", "image_tokens", "images_digest")
+        of_images = ("images", "image_tokens", "images_digest", "unread_image")
         for name in (*of_images, "skipped", "longest", "cell_types", "warnings", "template_notes", "shared_system"):
             if not info[name]:
                 del info[name]
@@ -358,7 +363,7 @@ def open_source(
 
 def local_files(path: str, split: str) -> tuple[Path, ...]:
     """The files that `path` refers to, whether they can be read or not. Raises DataError."""
-    source = Source(SourceConfig(), path, "data.path", 0, split)
+    source = Source(SourceConfig(strict=False), path, "data.path", 0, split)
     _locate(source)
     return source.files
 
@@ -417,14 +422,23 @@ def _hub_id(source: Source, local: Path) -> hub.HubDataset:
 
 
 def _locate_in_folder(source: Source, folder: Path, config: str | None) -> None:
-    splits = folders.folder_splits(folder, config, source.notes.append)
+    doubts: list[str] = []
+    splits = folders.folder_splits(folder, config, doubts.append)
     names = hub.split_names(source.split) if source.split else list(splits)
     source.files = tuple(file for name in names for file in folders.choose_split(splits, name, source.path))
     if names == ["train"] and source.is_trained_on and "train" not in splits:
         source.files = _without_held_out(source, splits)
     if not source.files:
         where = source.path if "" in splits else f"{source.path} for the split {source.split!r}"
-        raise DataError("; ".join([f"there is no data file at {where}", folders.READABLE, *source.notes]))
+        raise DataError("; ".join([f"there is no data file at {where}", folders.READABLE, *doubts]))
+    omits_files = any(set(files).difference(source.files) for files in splits.values())
+    if omits_files and all(map(folders.SPLIT_WORD.fullmatch, names)) and (unclear := folders.unclear_names(splits)):
+        doubts.append(f"{source.path}: cannot tell whether these belong to a split: {folders.short_list(unclear)}")
+    if doubts and source.data.strict:
+        chosen = folders.short_list(file.name for file in source.files)
+        advice = f"List the files to read, or a glob, or set data.strict=false to read only {chosen}"
+        raise DataError(f"{'; '.join(doubts)}. {advice}")
+    source.notes += doubts
     source.has_splits = "" not in splits or all(name in splits for name in names)
     if unread := [other for other in splits if names == ["train"] and "train" in splits and other.startswith("train_")]:
         source.notes.append(f"{source.path}: only the split 'train' is read; data.split=train+{unread[0]} reads more")
@@ -445,7 +459,7 @@ def _without_held_out(source: Source, splits: folders.Splits) -> tuple[Path, ...
         split = "+".join(names)
         problem = f"{source.path} has only held-out data ({listed}); to train on it, set data.split={split}"
         raise SourceError(source.key, problem, {"split": split})
-    source.notes.append(f"{source.path}: skipped {listed} (named as held-out data); list a file to train on it")
+    log.info("%s: held-out data is not trained on (%s)", source.path, listed)
     return tuple(file for file in source.files if file not in held_out)
 
 

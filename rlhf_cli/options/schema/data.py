@@ -82,6 +82,12 @@ class SourceConfig(Options):
     )
     limit: int | None = opt(None, "read only this many rows", ge=1)
     on_bad_row: Literal["error", "skip"] = opt("error", "stop at an invalid row, or skip and count it")
+    strict: bool = opt(
+        True,
+        "reject a directory with files that are neither read nor named after a split, and rows that may be misread,"
+        " such as those with an unknown label or an unread image; false = continue",
+        before=False,
+    )
     max_row_mb: float | None = opt(
         32.0,
         "a larger row is invalid; counts 2^20 characters in text files and workbooks, and as many bytes in Parquet"

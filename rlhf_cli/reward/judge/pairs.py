@@ -103,7 +103,7 @@ def usage(settings: JudgeConfig, verdicts: Sequence[Verdict]) -> dict[str, Any]:
 
 def read_preferences(path: str, with_reasoning: bool = False, read_images: bool = True) -> list[Pair]:
     """Each strict preference in comparison data, the preferred response first. Raises DataError without any."""
-    data = SourceConfig(path=path, images="auto" if read_images else "ignore")
+    data = SourceConfig(path=path, strict=False, images="auto" if read_images else "ignore")
     pairs = []
     for _, row in parsed_rows(data, open_sources(data, path)):
         if isinstance(row, rows.PairRow):
