@@ -27,7 +27,7 @@ from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.options.schema import DataConfig, SftConfig, SourceConfig
 from rlhf_cli.options.schema.options import nested
 from tests.support.notices import record_notices
-from tests.support.tables import read_rows
+from tests.support.tables import read_rows, write_table
 
 CLEAN = [{"text": "Good, very", "label": "1"}, {"text": "Bad", "label": "0"}]
 
@@ -172,23 +172,71 @@ def test_a_cell_at_excels_limit_is_a_bad_row(tmp_path):
     assert (len(whole["text"]), cut.source) == (32_766, f"{tmp_path}/a.xlsx:3")
 
 
-def test_cells_read_as_they_were_typed(tmp_path):
+def formatted(path, header, *cells):
+    book = openpyxl.Workbook()
+    book.active.append(header)
+    for number, (value, number_format) in enumerate(cells, start=2):
+        book.active.cell(number, 1, "q")
+        book.active.cell(number, 2, value).number_format = number_format
+    book.save(path)
+    return path
+
+
+def test_cells_read_as_the_sheet_shows_them(tmp_path):
+    accounting = '_("$"* #,##0.00_);_("$"* \\(#,##0.00\\);_("$"* "-"??_);_(@_)'
     cells = [
         (0.5, "0%", "50%"),
-        (0.125, "0%", "12.5%"),
+        (0.125, "0%", "13%"),
+        (2.675, "0.00", "2.68"),
         (7, "000", "007"),
-        (1.5, "0.00", "1.50"),
+        (1.5, "0.0#", "1.5"),
+        (3.5, '"$"#,##0.00', "$3.50"),
+        (-1234.5, '"$"#,##0.00', "-$1,234.50"),
+        (-0.001, "0.00", "0.00"),
+        (-1234.5, accounting, "$(1,234.50)"),
+        (0, accounting, "$-"),
+        ("free", accounting, "free"),
+        (12, "#,##0\\ [$€-1];[Red]0", "12 €"),
+        (12, "@", "12"),
+        ("12", '@" kg"', "12 kg"),
         (0.1 + 0.2, "General", "0.3"),
         (True, "General", "TRUE"),
-        (datetime.datetime(2024, 2, 1), "dd/mm/yyyy", "2024-02-01"),
+        (datetime.time(16, 30), "h:mm AM/PM", "4:30 PM"),
+        (datetime.datetime(2024, 2, 1), "dd/mm/yyyy", "01/02/2024"),
+        (datetime.datetime(2024, 2, 1, 9, 5, 7), "[$-409]mmm\\ d\\,\\ yy hh:mm:ss;@", "Feb 1, 24 09:05:07"),
         ("a_x000D_\nb", "General", "a\nb"),
     ]
-    book = openpyxl.Workbook()
-    book.active.append(["text"])
-    for number, (value, number_format, _) in enumerate(cells, start=2):
-        book.active.cell(number, 1, value).number_format = number_format
+    rows, _ = read(formatted(tmp_path / "a.xlsx", ["prompt", "response"], *(cell[:2] for cell in cells)))
+    assert [row["response"] for row in rows] == [text for _, _, text in cells]
+
+
+def test_a_cell_in_another_format_is_a_bad_row_if_it_is_used(tmp_path):
+    formats = ["# ?/?", "0.00E+00", "000-0000", "#,##0,", "[>5]0;0.0", "[h]:mm", "[$-407]mmmm"]
+    short_date = (datetime.datetime(2024, 2, 1), "mm-dd-yy")  # Excel shows it as the computer's region does
+    cells = [*((45323.5, number_format) for number_format in formats), short_date]
+    rows, _ = read(formatted(tmp_path / "a.xlsx", ["prompt", "response"], *cells))
+    assert [re.search(r"cell (\w+)", row.detail)[1] for row in rows] == [f"B{number}" for number in range(2, 10)]
+    path = formatted(tmp_path / "b.xlsx", ["prompt", "note"], cells[0], short_date)
+    fraction, date = read(path)[0]
+    assert (fraction.source, date["note"]) == (f"{path}:2", "2024-02-01"), "rewards get the column"
+    assert not any(isinstance(row, RowError) for row in read_rows(open_sources(DataConfig(), str(path))[0], {}))
+
+
+def test_a_merged_cell_counts_for_all_of_its_rows(tmp_path):
+    cells = [["Title"], ["system", "prompt"], ["Be brief.", "a"], [None, "b"], [None, "c"], [], [None, "d"]]
+    book = openpyxl.load_workbook(workbook(tmp_path / "a.xlsx", data=cells))
+    for merged in ("A1:B1", "A3:A6", "B5:B6"):
+        book["data"].merge_cells(merged)
     book.save(tmp_path / "a.xlsx")
-    assert read(tmp_path / "a.xlsx")[0] == [{"text": text} for _, _, text in cells]
+    rows, _ = read(tmp_path / "a.xlsx")
+    assert [tuple(row.values()) for row in rows] == [*(("Be brief.", prompt) for prompt in "abc"), ("", "d")]
+
+
+@pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
+def test_a_last_row_with_a_number_is_data(tmp_path, suffix):
+    table = [["prompt", "response"], ["Dogs", "On a lead."], ["Parking", "Free."], ["Emergency number", "112"]]
+    rows, _ = read(write_table(tmp_path / f"a{suffix}", table))
+    assert [list(row.values()) for row in rows] == table[1:]
 
 
 def test_a_formula_without_a_saved_value_is_not_an_empty_cell(tmp_path):
@@ -239,17 +287,31 @@ def test_one_of_several_sheets_must_be_named(tmp_path):
         read(write(tmp_path / "b.xlsx", "text\nx\n"))
 
 
-def test_stray_files_of_a_folder_are_skipped_and_possible_data_is_named(tmp_path):
+def test_files_of_a_folder_that_hold_no_data_are_skipped(tmp_path):
     write(tmp_path / "anna.csv", "text\nanna\n")
-    workbook(tmp_path / "anna.xlsx", Rows=[["text"], ["anna"]])
     workbook(tmp_path / "ben.xlsx", Rows=[["text"], ["ben"]])
-    for name in ("~$ben.xlsx", "._anna.csv", "Thumbs.db", "README.txt", "notes.txt", "carl.ods"):
+    for name in ("~$ben.xlsx", "._anna.csv", "Thumbs.db", "README.txt", "prepare.py", "tram.JPG", "old/a.csv"):
         write(tmp_path / name, "stray")
-    write(tmp_path / "dora.csv", "")
-    rows, warnings = read(tmp_path)
-    assert rows == [{"text": "anna"}, {"text": "ben"}]
-    named = [file.name for file in sorted(tmp_path.iterdir()) if file.name in warnings]
-    assert named == ["anna.xlsx", "carl.ods", "dora.csv", "notes.txt"]
+    assert read(tmp_path) == ([{"text": "anna"}, {"text": "ben"}], "")
+
+
+@pytest.mark.parametrize("name", ["anna.xlsx", "carl.ods", "b.jsonl.zst", "notes.txt", "empty.csv"])
+def test_a_file_that_may_hold_data_is_not_skipped(tmp_path, name):
+    write(tmp_path / "anna.csv", "text\nanna\n")
+    write(tmp_path / name, "" if name == "empty.csv" else "stray")
+    with pytest.raises(DataError, match=rf"{name}.*data\.strict=false"):
+        read(tmp_path)
+    rows, warnings = read(tmp_path, strict=False)
+    assert (rows, name in warnings) == ([{"text": "anna"}], True)
+
+
+@pytest.mark.parametrize("target", ["gone", "b.csv"], ids=["dangling", "loop"])
+@pytest.mark.parametrize("pattern", ["shards", "shards/*.csv", "**/*.csv", "**", "shards/*/a.csv"])
+def test_a_shard_that_cannot_be_examined_is_an_error(tmp_path, pattern, target):
+    write(tmp_path / "shards/a.csv", "text\nanna\n")
+    (tmp_path / "shards/b.csv").symlink_to(target)
+    with pytest.raises(DataError, match=r"shards/b\.csv"):
+        read(tmp_path / pattern, strict=False, on_bad_row="skip")
 
 
 # --- the row size limit

@@ -321,7 +321,7 @@ class Fields(rows.Row):
         if about.strip() and not _is_part_of(text, about.strip()):
             text = f"{text}\n\n{about}" if text.strip() else about
         if not text.strip() and self.is_in_table and not may_be_empty:
-            advice = "a spreadsheet saves merged cells only in their first row; repeat the prompt in every row"
+            advice = "delete a totals row; if cells were merged, repeat the prompt in every row"
             raise RowError(self.source, f"field {find_column(self.values, 'prompt')!r} is empty", advice)
         return text
 

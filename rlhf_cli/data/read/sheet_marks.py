@@ -1,4 +1,4 @@
-"""Find the hidden rows of a sheet and its formulas without a saved value, which openpyxl's streaming reader omits."""
+"""Find what openpyxl's streaming reader omits: hidden rows, merged cells, and formulas without a saved value."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import IO
 from xml.etree import ElementTree
 
-from openpyxl.utils import coordinate_to_tuple
+from openpyxl.utils import coordinate_to_tuple, range_boundaries
 
 
 @dataclass
@@ -16,11 +16,13 @@ class SheetMarks:
     Attributes:
         hidden: The rows that are hidden, by hand or by a filter.
         unsaved: For each row, the columns (from 0) whose formula has no saved value.
+        merged: For each row, the columns (from 0) in which a merged cell begins, with its last row.
         num_columns: Up to the last one with a value. Cells further right are at most formatted.
     """
 
     hidden: set[int]
     unsaved: dict[int, list[int]]
+    merged: dict[int, dict[int, int]]
     num_columns: int = 0
 
 
@@ -29,9 +31,12 @@ def sheet_marks(xml: IO[bytes]) -> SheetMarks:
 
     A cell is `<c r="B2" t="str"><f>formula</f><v>value</v></c>`. Without `r`, it follows the one before.
     """
-    marks = SheetMarks(set(), {})
+    marks = SheetMarks(set(), {}, {})
     number = 0
     for _, row in ElementTree.iterparse(xml):
+        if row.tag.endswith("}mergeCell"):
+            left, top, _, bottom = range_boundaries(row.attrib["ref"])
+            marks.merged.setdefault(top, {})[left - 1] = bottom
         if not row.tag.endswith("}row"):
             continue
         number = int(float(row.get("r", number + 1)))

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, INVISIBLE, find_header, log_title
 from rlhf_cli.data.read.padding import padding_remover
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, bounded_lines, file_type, open_text
-from rlhf_cli.data.read.totals import rejecting_totals
 from rlhf_cli.data.rows import DOCUMENTS, TOOLS, Row, RowError
 from rlhf_cli.errors import DataError
 
@@ -140,7 +139,7 @@ def read_delimited(file: Path, options: ReadOptions) -> Rows:
         dialect = dialect._replace(quoted=False)
     elif dialect.delimiter == ONE_COLUMN and file_type(file) == ".tsv":
         dialect = dialect._replace(quoted=_has_valid_quoting(file, options))
-    yield from rejecting_totals(table_rows(_records(file, dialect, options), str(file), options))
+    yield from table_rows(_records(file, dialect, options), str(file), options)
 
 
 def _detect_dialect(file: Path, options: ReadOptions) -> Dialect:

@@ -7,16 +7,16 @@ import re
 import warnings
 import zipfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from xml.etree.ElementTree import ParseError
 
-from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, find_header, log_title
+from rlhf_cli.data.read.cell_formats import shown
+from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, LAYOUT_NAMES, find_header, log_title
 from rlhf_cli.data.read.streams import ReadOptions, Rows
 from rlhf_cli.data.read.tables import Record, table_rows
-from rlhf_cli.data.read.totals import rejecting_totals
 from rlhf_cli.data.rows import EXCEL_CELL_CHARS, Row, RowError
 from rlhf_cli.errors import DataError
 
@@ -24,7 +24,18 @@ if TYPE_CHECKING:
     from rlhf_cli.data.read.sheet_marks import SheetMarks
 
 ESCAPED_CHARACTER = re.compile(r"_x(00[01][0-9A-Fa-f])_")  # how the file format stores control characters
-FIXED_FORMAT = re.compile(r"(0+)(?:\.(0+))?(%?)")  # number formats such as 00000, 0.00 and 0%
+# The numbers of the built-in formats that follow the computer's region, such as the short date.
+REGIONAL_FORMATS = {14, *range(22, 37), *range(50, 82)}
+UNSAVED = "a program wrote the file without calculating it; open it in a spreadsheet and save it again"
+UNSUPPORTED = "enter it as text, choose a format such as 0.00 or yyyy-mm-dd, or save the sheet as CSV"
+
+
+class _Doubtful(str):
+    """The plain value of a cell whose text in the sheet is unknown. `is_exact` if it will do for a reward."""
+
+    problem = "a formula without a saved value"
+    advice = UNSAVED
+    is_exact = False
 
 
 def read_workbook(file: Path, options: ReadOptions) -> Rows:
@@ -32,7 +43,7 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
     with closing(_open(file, options)) as workbook:
         sheet = _choose_sheet(workbook, file, options)
         marks = _marks(sheet, file)
-        rows = _sheet_rows(sheet, file, marks.num_columns)
+        rows = _with_marks(_sheet_rows(sheet, file, marks.num_columns), marks)
         first_rows = list(islice(rows, HEADER_SEARCH_LINES))
         # The file omits empty cells at the end of a row.
         width = max([1, *map(len, first_rows)])
@@ -42,15 +53,14 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
 
         def records() -> Iterator[Record | RowError]:
             for number, cells in enumerate(chain(first_rows[start:], rows), start=start + 1):
-                unsaved = marks.unsaved.get(number, [])
                 if sum(map(len, cells)) > options.max_row_size:
                     yield options.too_large(f"{name}:{number}")
-                elif error := _unsaved_formula(unsaved, first_rows[start], f"{name}:{number}", options):
+                elif error := _doubtful_cell(cells, first_rows[start], f"{name}:{number}", options):
                     yield error
                 else:
                     yield Record(number, _padded(cells, width))
 
-        for row in rejecting_totals(table_rows(records(), name, options)):
+        for row in table_rows(records(), name, options):
             if isinstance(row, Row) and row.line in marks.hidden:
                 problem = "hidden and filtered rows, such as this one, are read too; delete them to skip them"
                 options.warn(f"{row.source}: {problem}", f"hidden in {name}")
@@ -71,17 +81,34 @@ def _marks(sheet: Any, file: Path) -> SheetMarks:
     try:
         with sheet._get_source() as xml:
             return sheet_marks(xml)
-    except (ParseError, ValueError, zipfile.BadZipFile) as error:
+    except (ParseError, ValueError, KeyError, TypeError, zipfile.BadZipFile) as error:
         raise _unreadable(file, error) from error
 
 
-def _unsaved_formula(columns: list[int], header: list[str], where: str, options: ReadOptions) -> RowError | None:
-    """Return an error if a formula without a saved value is in a column that is used."""
-    advice = "a program wrote the file without calculating it; open it in a spreadsheet and save it again"
-    for column in (header[index].strip() for index in columns if index < len(header)):
-        is_read = {column.lower(), "_".join(column.lower().split())} & options.column_names
-        if is_read or (column and options.uses_all_columns):
-            return RowError(where, f"field {column!r} is a formula without a saved value", advice)
+def _with_marks(rows: Iterator[list[str]], marks: SheetMarks) -> Iterator[list[str]]:
+    """Mark unsaved formulas, and repeat a merged cell in each of its rows that has anything else."""
+    merged: dict[int, tuple[str, int]] = {}
+    for number, cells in enumerate(rows, start=1):
+        for column in marks.unsaved.get(number, ()):
+            cells = _padded(cells, column + 1)
+            cells[column] = _Doubtful()
+        above = {column: text for column, (text, last) in merged.items() if last >= number}
+        has_own = any(text for column, text in enumerate(cells) if column not in above)
+        for column, text in above.items():
+            cells = _padded(cells, column + 1)
+            cells[column] = text if has_own else ""
+        begun = marks.merged.get(number, {})
+        merged |= {column: (cells[column], last) for column, last in begun.items() if column < len(cells)}
+        yield cells
+
+
+def _doubtful_cell(cells: list[str], header: list[str], where: str, options: ReadOptions) -> RowError | None:
+    """Return an error for such a cell in a column that is used."""
+    for cell, column in zip(cells, map(str.strip, header), strict=False):
+        if isinstance(cell, _Doubtful):
+            is_read = {column.lower(), "_".join(column.lower().split())} & (options.column_names | LAYOUT_NAMES)
+            if is_read or (column and options.uses_all_columns and not cell.is_exact):
+                return RowError(where, f"field {column!r} is {cell.problem}", cell.advice)
     return None
 
 
@@ -151,24 +178,19 @@ def _cell_text(cell: Any) -> str:
     value = cell.value
     if value is None:
         return ""
-    if isinstance(value, str):
-        return ESCAPED_CHARACTER.sub(lambda found: chr(int(found[1], 16)), value).replace("\r\n", "\n")
     if isinstance(value, bool):
         return str(value).upper()
-    if isinstance(value, int | float):
-        return _number_text(value, cell.number_format or "")
-    if isinstance(value, datetime.datetime) and value.time() == datetime.time():
-        return value.date().isoformat()
-    return str(value)
-
-
-def _number_text(value: float, number_format: str) -> str:
-    """Keep the percent sign and the zeros that were typed ("50%", "007", "1.50"), but never round."""
-    text = f"{value:.15g}"  # Excel's precision
-    fixed = FIXED_FORMAT.fullmatch(number_format)
-    if fixed is None:
-        return str(value) if isinstance(value, int) else text
-    whole, decimals, percent = fixed.groups("")
-    exact = f"{value * 100:.15g}" if percent else text
-    padded = f"{float(exact):0{len(whole)}.{len(decimals)}f}"
-    return (padded if float(padded) == float(exact) else exact) + percent
+    if isinstance(value, str):
+        value = ESCAPED_CHARACTER.sub(lambda found: chr(int(found[1], 16)), value).replace("\r\n", "\n")
+    is_regional = cell.style_array.numFmtId in REGIONAL_FORMATS
+    if not is_regional and cell.number_format == "General":
+        return f"{value:.15g}" if isinstance(value, float) else str(value)
+    with suppress(LookupError):
+        if not is_regional or isinstance(value, str):
+            return shown(value, cell.number_format)
+    text = _Doubtful(str(value).removesuffix(" 00:00:00"))
+    text.problem = "in a format that is not supported"
+    named = "a format that depends on the region" if is_regional else f"the format {cell.number_format}"
+    text.advice = f"cell {cell.coordinate} has {named}; {UNSUPPORTED}"
+    text.is_exact = isinstance(value, datetime.datetime | datetime.time)
+    return text
