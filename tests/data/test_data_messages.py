@@ -151,7 +151,7 @@ def test_history() -> None:
 
 @pytest.mark.parametrize("row", [{"prompt": "q", "completion": "a"}, {"messages": [QUESTION, RESPONSE]}])
 def test_sft_skips_the_undesirable_responses_of_kto_files(row: dict[str, Any]) -> None:
-    for columns in ({"label": False}, {"label": "FALSE"}, {"kto_tag": 0}):
+    for columns in ({"label": False}, {"label": "FALSE"}, {"kto_tag": 0}, *({"label": x} for x in ("No", "bad", "👎"))):
         assert "undesirable" in skip_reason(parse(row | columns))
     for columns in ({"label": True}, {"label": "physics"}, {"label": False, "policy": "runs/sft", "sample": 0}):
         assert skip_reason(parse(row | columns)) is None

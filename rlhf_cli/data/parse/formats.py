@@ -22,13 +22,14 @@ from rlhf_cli.data.parse.messages import is_conversation, is_message, parse_flag
 from rlhf_cli.data.parse.row_format import render_row
 from rlhf_cli.data.parse.transcripts import has_lmflow_marks
 from rlhf_cli.data.parse.unused_columns import may_hold_prompt, name_kind
+from rlhf_cli.data.parse.verdicts import KNOWN, KTO_TAG, VERDICTS, read_label
 from rlhf_cli.data.rows import DOCUMENTS, TEMPLATE_ARGUMENTS, TOOLS, Answer, Message, RowError
 from rlhf_cli.errors import DataError
 
 BESIDE_A_LABEL = "sample"  # a text where a label stands beside it; elsewhere a column of that name may be anything
 RARE_NAMES = {"prompt_messages", "chosen_messages", "rejected_messages", "context_messages"}  # omitted in messages
 UNFINISHED = "unfinished response"
-KTO_TAG = "kto_tag"  # LLaMA-Factory's name for whether a response is desirable
+CLASSES = ("0", "1", "negative", "positive")  # in a column `label`, these are as often a class as a verdict
 FIELD_OF = {column: name for name, columns in reversed(ALIASES.items()) for column in columns} | {"input": "input"}
 FIELD_OF |= {name: name for name in (TOOLS, TEMPLATE_ARGUMENTS, KTO_TAG)}
 # format: (columns it needs, columns it also explains). A format gives way to another one that explains its columns.
@@ -236,7 +237,7 @@ def skip_reason(row: rows.ParsedRow, is_as_given: bool = False) -> str | None:
     if reason := samples.failed_verdict(row.columns):
         return reason
     column = _verdict_column(row)
-    if column is None or parse_flag(row.columns[column]):
+    if column is None or VERDICTS[read_label(row.columns[column])]:
         return None
     return f"undesirable response ({column} is false)"
 
@@ -245,9 +246,13 @@ def _verdict_column(row: rows.ParsedRow) -> str | None:
     """The column that tells whether the response of a conversation is desirable, as in files for KTO."""
     if not isinstance(row, rows.DialogueRow | rows.TokenizedRow) or _is_generated(row):
         return None
-    if parse_flag(row.columns.get(KTO_TAG)) is not None:
-        return KTO_TAG
-    return "label" if str(row.columns.get("label")).strip().lower() in ("true", "false") else None
+    column, label = _label(row)
+    return column if label in VERDICTS and (column == KTO_TAG or label not in CLASSES) else None
+
+
+def _label(row: rows.ParsedRow) -> tuple[str, str]:
+    tag = read_label(row.columns.get(KTO_TAG))
+    return (KTO_TAG, tag) if tag else ("label", read_label(row.columns.get("label")))
 
 
 def _is_generated(row: rows.ParsedRow) -> bool:
@@ -255,20 +260,18 @@ def _is_generated(row: rows.ParsedRow) -> bool:
     return "policy" in row.columns and "sample" in row.columns
 
 
-def refuse_misreadings(row: rows.ParsedRow) -> None:
+def refuse_misreadings(row: rows.ParsedRow, checks_label: bool = True) -> None:
     """Raise DataError for a row whose other columns suggest that its text or response should not be imitated."""
     if not row.columns or _is_generated(row):
         return
-    problem = None
-    if isinstance(row, rows.TokenizedRow):
-        problem = _doubt_about_label(row, "tokenized")
-    elif isinstance(row, rows.TextRow) and {"role", "parent_id"} <= row.columns.keys():
+    problem = _doubt_about_label(row) if checks_label else None
+    if isinstance(row, rows.TextRow) and {"role", "parent_id"} <= row.columns.keys():
         problem = (
             'is one message of a tree (as in OASST). Put each conversation into one row, {"messages": [...]}, or train'
             " on each message as plain text with data.format=text_only"
         )
     elif isinstance(row, rows.DialogueRow):
-        problem = unread_prompt(row) or _doubt_about_response(row)
+        problem = unread_prompt(row) or problem or _doubt_about_response(row)
     if problem:
         raise DataError(f"{row.source}: {problem}")
 
@@ -290,19 +293,22 @@ def unread_prompt(row: rows.TrainingRow) -> str | None:
     return None
 
 
-def _doubt_about_label(row: rows.ParsedRow, format: str) -> str | None:
-    if _verdict_column(row) is None and parse_flag(row.columns.get("label")) is False:
-        return (
-            "'label' is 0, which may mark an undesirable response (as for KTO) or be a class. Skip such rows with"
-            f" data.columns.{KTO_TAG}=label, or train on all with data.format={format}"
-        )
-    return None
+def _doubt_about_label(row: rows.ParsedRow) -> str | None:
+    if not isinstance(row, rows.DialogueRow | rows.TokenizedRow):
+        return None
+    format = "tokenized" if isinstance(row, rows.TokenizedRow) else "text2text" if row.num_context else "conversation"
+    column, label = _label(row)
+    if not label or VERDICTS.get(label) or _verdict_column(row):
+        return None
+    if label in VERDICTS:
+        problem = f"may mark an undesirable response or be a class. Skip such rows with data.columns.{KTO_TAG}=label"
+    else:
+        problem = f"is none of the known labels ({KNOWN}). Convert ratings to these"
+    return f"{column!r} is {row.columns[column]!r:.40}, which {problem}, or train on all with data.format={format}"
 
 
 def _doubt_about_response(row: rows.DialogueRow) -> str | None:
     others = row.columns
-    if problem := _doubt_about_label(row, "text2text" if row.num_context else "conversation"):
-        return problem
     if not row.num_context:
         return None
     *_, question, answer = (message.content for message in row.messages)

@@ -12,12 +12,13 @@ from typing import Any
 from rlhf_cli.data.parse.benchmarks import BENCHMARK, from_labelled_pair, from_response_lists
 from rlhf_cli.data.parse.blocks import first_object
 from rlhf_cli.data.parse.fields import ALIASES, MESSAGE_FIELDS, find_column, without
-from rlhf_cli.data.parse.formats import KTO_TAG, SHAPES, fitting_formats, normalize_columns
+from rlhf_cli.data.parse.formats import SHAPES, fitting_formats, normalize_columns
 from rlhf_cli.data.parse.literals import decoded
 from rlhf_cli.data.parse.messages import is_conversation, is_message
 from rlhf_cli.data.parse.nested_columns import with_nested_values
 from rlhf_cli.data.parse.nested_text import nested_value, role_of
 from rlhf_cli.data.parse.unused_columns import may_hold_prompt
+from rlhf_cli.data.parse.verdicts import KTO_TAG
 from rlhf_cli.data.rows import TOOLS, Row, RowError
 from rlhf_cli.options.schema import ComparisonDataConfig, FeedbackDataConfig, PreferenceDataConfig, SourceConfig
 from rlhf_cli.options.schema.data import PromptSourceConfig, TokenSourceConfig

@@ -18,8 +18,8 @@ import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.images import ImageTokens
-from rlhf_cli.data.parse.formats import KTO_TAG, answer_rows, describe_formats, to_training
-from rlhf_cli.data.parse.messages import FLAGS
+from rlhf_cli.data.parse.formats import answer_rows, describe_formats, to_training
+from rlhf_cli.data.parse.verdicts import KNOWN, KTO_TAG, VERDICTS, read_label
 from rlhf_cli.data.prepare.comparisons import (
     CACHE_VERSION,
     IDENTICAL,
@@ -30,7 +30,6 @@ from rlhf_cli.data.prepare.comparisons import (
 )
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count
 from rlhf_cli.data.prepare.held_out import last_units, split_examples
-from rlhf_cli.data.prepare.labels import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
 from rlhf_cli.data.prepare.parallel import Encode, Tokenization
 from rlhf_cli.data.prepare.parse_ahead import parse_examples
 from rlhf_cli.data.prepare.summary import Report
@@ -44,12 +43,6 @@ from rlhf_cli.options.schema import FeedbackDataConfig
 
 DESIRABLE = 0.0  # the ranks of a pair's chosen and rejected side
 UNDESIRABLE = 1.0
-# Not -1: it also marks unlabeled rows, and beside it 0 may mean neutral.
-VERDICTS = (
-    FLAGS
-    | dict.fromkeys(("yes", "good", "desirable", "positive", "up", "thumbs_up", "👍"), True)
-    | dict.fromkeys(("no", "bad", "undesirable", "negative", "down", "thumbs_down", "👎"), False)
-)
 LAYOUTS = (
     f"KTO trains on responses with a column `label` or `{KTO_TAG}`, or on pairs:\n"
     f"{describe_formats(('text2text', 'conversation', 'paired'))}\n"
@@ -158,15 +151,13 @@ def _is_desirable(data: FeedbackDataConfig, source: Source, row: DialogueRow) ->
     if column in source.stats.other_columns:
         source.stats.other_columns.remove(column)
     value = row.columns[column]
-    text = "_".join(str(value).lower().split())
-    if number := WHOLE_NUMBER.fullmatch(text):
-        text = number[1]
-    if not text or text in MISSING or SPREADSHEET_ERROR.fullmatch(text.upper()):
+    text = read_label(value)
+    if not text:
         raise RowError(row.source, "a missing label", f"{column!r} is {value!r}")
     if text not in VERDICTS:
         raise DataError(
-            f"{row.source}: {column!r} is {value!r}; allowed: true or false, 1 or 0, yes or no, good or bad, up or"
-            " down. Convert ratings to one of these first, or name another column with data.columns.label=COLUMN"
+            f"{row.source}: {column!r} is {value!r}; allowed: {KNOWN}. Convert ratings to one of these first, or"
+            " name another column with data.columns.label=COLUMN"
         )
     return VERDICTS[text]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import math
-import re
 import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -13,16 +12,14 @@ import numpy as np
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows
+from rlhf_cli.data.parse.verdicts import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
 from rlhf_cli.data.prepare.examples import eval_count
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.rows import LabelledRow, RowError, half_character
 
 SHOWN_LABELS = 20  # in the terminal
 SLIP = 10  # a label that resembles another one with this many times its rows may be a typo
-WHOLE_NUMBER = re.compile(r"([+-]?[0-9]{1,30})[.,]00?")  # as pandas and spreadsheets write it
-SPREADSHEET_ERROR = re.compile(r"#(N/A|NV|NULL!|DIV/0!|VALUE!|REF!|NAME\?|NUM!|SPILL!|CALC!|ERROR!)")
 TRUTH_VALUES = {"1": "1", "true": "1", "yes": "1", "0": "0", "false": "0", "no": "0"}
-MISSING = {"nan", "na", "n/a", "<na>", "null", "none", "-", "?"}
 
 # The class of each spelling that is not the class's name; None if it stands for a missing value.
 Spellings = Mapping[str, str | None]
