@@ -243,3 +243,35 @@ def test_a_cache_entry_with_ignored_keys_does_not_hide_them(tmp_path, tmp_path_f
     options = {"cache_dir": str(tmp_path / "cache"), "on_bad_row": "skip", "validation_split_percentage": 0}
     found = [model.prepare("sft", path, images=images, **options) for images in ("ignore", "auto", "ignore")]
     assert [len(prepared.train) for prepared in found] == [2, 1, 2]
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"image_path": "0.png"},
+        {"file_name": "elsewhere/0.jpg"},
+        {"scans": '["a scan.png"]'},
+        {"img_url": "https://example.org/7"},
+    ],
+    ids=lambda columns: next(iter(columns)),
+)
+def test_a_model_that_reads_images_gets_no_row_without_its_image(tmp_path, tmp_path_factory, columns):
+    model = image_model(tmp_path_factory.getbasetemp(), "qwen3_vl")
+    (tmp_path / "a scan.png").touch()
+    path = write_rows(tmp_path, PAIR | {"note": "See a.png", "docker_image": "python:3.12"}, PAIR | columns)
+    options = {"cache_dir": str(tmp_path / "cache"), "validation_split_percentage": 0}
+    for stage in ("sft", "dpo", "prompts"):
+        assert len(model.prepare(stage, path, images="ignore", **options).train) == 2
+        with pytest.raises(DataError, match=rf"rows.jsonl:2: .*'{next(iter(columns))}'.*data.columns.images"):
+            model.prepare(stage, path, **options)
+    for_text = PreferenceDataConfig(path=str(path), **options)
+    assert len(prepare_comparisons(for_text, model.tokenizer, "t", TEMPLATES["chatml"], print).train) == 2
+
+
+def test_the_placeholders_of_a_grounding_row_are_a_bad_row(read):
+    objects = {"objects": {"ref": ["dog"], "bbox": [[4, 8, 20, 28]]}, "images": ["0.png"]}
+    for row in (QA | {"response": "<bbox>"}, {"messages": [ASKED | {"content": "Find <ref-object>."}, ANSWERED]}):
+        with pytest.raises(DataError, match=r"rows.jsonl:1: .*<(bbox|ref-object)>"):
+            read(row | objects)
+        assert read(row)
+    assert read(QA | {"response": "<bbox>4, 8, 20, 28</bbox>"} | objects)

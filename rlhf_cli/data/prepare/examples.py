@@ -22,6 +22,7 @@ from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
 from rlhf_cli.data.parse.images import IGNORE, FileImages, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
 from rlhf_cli.data.parse.tokenized import parse_tokenized
+from rlhf_cli.data.parse.unread_images import reject_unfilled_boxes, unread_image_column
 from rlhf_cli.data.prepare.conversations import conversation_kind
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.prepare.tokenized import trains_on_ids
@@ -195,7 +196,11 @@ class RowParser:
         if raw.format not in source.stats.formats:
             source.stats.formats.append(raw.format)
         try:
+            if data.strict:
+                reject_unfilled_boxes(row)
             parsed, values, image_columns = _parse(source, row, raw.format, self._row_format, self._images(source, raw))
+            if not source.stats.unread_image and (column := unread_image_column(parsed, self._image_files, row.folder)):
+                source.stats.unread_image = f"{row.source}: the column {column!r}"
             if isinstance(parsed, rows.PairRow) and parsed.prompt is None:
                 self._check_missing_prompt(source, raw.file_number, parsed)
             if not self._row_format and not source.stats.listed_columns.issuperset(parsed.columns):

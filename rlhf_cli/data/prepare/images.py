@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, overload
 import numpy as np
 
 from rlhf_cli.data.images import ImageRef, Images, ImageTokens
-from rlhf_cli.data.parse.images import IMAGE_COLUMNS
+from rlhf_cli.data.parse.images import IGNORE, IMAGE_COLUMNS
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
@@ -134,6 +134,13 @@ def require_processor(processor: ImageTokens | None, source: str) -> ImageTokens
             " the text alone"
         )
     return processor
+
+
+def reject_unread_images(data: SourceConfig, infos: Sequence[dict[str, Any]], processor: ImageTokens | None) -> None:
+    """Raise DataError if a model that reads images would get a row without the one that it names."""
+    unread = next(filter(None, (info.get("unread_image") for info in infos)), None)
+    if unread and data.strict and data.images == "auto" and processor is not None and processor.reserved_ids():
+        raise DataError(f"{unread} has an image that is not read; name it with data.columns.images=COLUMN. {IGNORE}")
 
 
 def image_columns(images: Iterable[Images]) -> cache.Columns:

@@ -34,7 +34,7 @@ from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.conversations import check_marks
 from rlhf_cli.data.prepare.examples import Example, parsed_rows, read_examples
 from rlhf_cli.data.prepare.held_out import FEWEST_ROWS
-from rlhf_cli.data.prepare.images import require_processor, watching
+from rlhf_cli.data.prepare.images import reject_unread_images, require_processor, watching
 from rlhf_cli.data.prepare.parallel import RowProgress, Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
 from rlhf_cli.data.prompts.mapped import MappedFile
@@ -151,6 +151,7 @@ def prepare_prompts(
 
     prompts, eval_prompts = split_prompts(data, table)
     infos = info.sources
+    reject_unread_images(data, infos, processor)
     if not prompts:
         raise nothing_left("no prompt is left", infos[: len(sources)], data)
     if eval_sources and not eval_prompts:

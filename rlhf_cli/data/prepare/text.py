@@ -155,7 +155,7 @@ def text_examples(
 
     def to_example(source: Source, row: rows.ParsedRow) -> Example | str:
         if data.format == "auto" and data.row_format is None:
-            refuse_misreadings(row)
+            refuse_misreadings(row, checks_label=data.strict)
             reject_unread_mask(row)
             # No option sets the format of the text in eval.tax_path, which is never trained on.
             if data.LENGTH_KEY and type(row) is rows.TextRow and (problem := unread_prompt(row)):
@@ -263,6 +263,7 @@ def load_tokens[RowsT: (TokenRows, ComparisonRows)](
     # An entry knows only contents; the files may have other names now.
     paths = [*paths_of(data.path), *eval_paths(data)]
     infos = [stats | {"path": path} for stats, path in zip([*info["train"], *info["eval"]], paths, strict=True)]
+    images.reject_unread_images(data, infos, processor)
     columns = parts.get("train")
     if not columns:
         raise nothing_left("nothing is left to train on", info["train"], data)
