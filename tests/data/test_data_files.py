@@ -216,6 +216,7 @@ def test_a_cell_in_another_format_is_a_bad_row_if_it_is_used(tmp_path):
     cells = [*((45323.5, number_format) for number_format in formats), short_date]
     rows, _ = read(formatted(tmp_path / "a.xlsx", ["prompt", "response"], *cells))
     assert [re.search(r"cell (\w+)", row.detail)[1] for row in rows] == [f"B{number}" for number in range(2, 10)]
+    assert read(tmp_path / "a.xlsx", strict=False)[0][0]["response"] == "45323.5"
     path = formatted(tmp_path / "b.xlsx", ["prompt", "note"], cells[0], short_date)
     fraction, date = read(path)[0]
     assert (fraction.source, date["note"]) == (f"{path}:2", "2024-02-01"), "rewards get the column"

@@ -586,6 +586,7 @@ def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
         warn=source.warn,
         detects_format=source.data.format == "auto",
         uses_all_columns=not isinstance(source.data, TokenSourceConfig),
+        strict=source.data.strict,
     )
 
 

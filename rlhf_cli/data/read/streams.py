@@ -34,6 +34,7 @@ class ReadOptions:
         warn: Receives remarks about the file that the user should see; see `Source.warn`.
         detects_format: `data.format` is auto.
         uses_all_columns: Columns that no format reads go to rewards or into results.
+        strict: `data.strict`.
     """
 
     max_row_size: int
@@ -44,6 +45,7 @@ class ReadOptions:
     warn: Callable[..., None]
     detects_format: bool
     uses_all_columns: bool
+    strict: bool
 
     def too_large(self, where: str) -> RowError:
         limit = f"data.max_row_mb={self.max_row_size / MEGABYTE:g}"

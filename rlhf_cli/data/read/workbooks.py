@@ -58,7 +58,7 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
                 elif error := _doubtful_cell(cells, first_rows[start], f"{name}:{number}", options):
                     yield error
                 else:
-                    yield Record(number, _padded(cells, width))
+                    yield Record(number, _padded(list(map(str, cells)), width))
 
         for row in table_rows(records(), name, options):
             if isinstance(row, Row) and row.line in marks.hidden:
@@ -103,9 +103,9 @@ def _with_marks(rows: Iterator[list[str]], marks: SheetMarks) -> Iterator[list[s
 
 
 def _doubtful_cell(cells: list[str], header: list[str], where: str, options: ReadOptions) -> RowError | None:
-    """Return an error for such a cell in a column that is used."""
+    """Return an error for such a cell in a column that is used. Without `data.strict`, a plain value will do."""
     for cell, column in zip(cells, map(str.strip, header), strict=False):
-        if isinstance(cell, _Doubtful):
+        if isinstance(cell, _Doubtful) and (options.strict or not cell):
             is_read = {column.lower(), "_".join(column.lower().split())} & (options.column_names | LAYOUT_NAMES)
             if is_read or (column and options.uses_all_columns and not cell.is_exact):
                 return RowError(where, f"field {column!r} is {cell.problem}", cell.advice)

@@ -85,7 +85,7 @@ class SourceConfig(Options):
     strict: bool = opt(
         True,
         "reject a directory with files that are neither read nor named after a split, and rows that may be misread,"
-        " such as those with an unknown label or an unread image; false = continue",
+        " such as those with an unknown label, an unread image or a cell in an unsupported format; false = continue",
         before=False,
     )
     max_row_mb: float | None = opt(
