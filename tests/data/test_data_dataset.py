@@ -225,6 +225,13 @@ def test_each_file_of_a_folder_has_its_own_format(run: Run, tmp_path: Path) -> N
     assert (texts(found.train), found.info[0]["formats"]) == (["ab", "c"], ["text2text", "text_only"])
 
 
+def test_the_cache_does_not_hide_an_unknown_label(run: Run) -> None:
+    rows = [{"prompt": "q", "completion": "a", "label": "physics"}]
+    assert len(run(rows, strict=False).train) == len(run(rows, columns={"topic": "label"}).train) == 1
+    with pytest.raises(DataError, match="physics"):
+        run(rows)
+
+
 def test_sft_skips_the_undesirable_half_of_a_kto_file(run: Run) -> None:
     rows = [{"prompt": "q", "completion": answer, "label": answer == "good"} for answer in ("good", "bad")]
     assert texts(run(rows).train) == ["qgood"]

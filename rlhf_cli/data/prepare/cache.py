@@ -38,7 +38,7 @@ READING = 12
 BESIDE_TOKENS = {
     *("path", "eval_path", "split", "eval_split", "revision", "filters", "weights", "packing", "cache_dir"),
     *("template", "system_prompt", "chat_template_kwargs", "add_special_tokens", "max_row_mb", "num_held_out"),
-    *("cell_types", "images", "image_dir", "image_urls", "max_image_megapixels", "strict_template"),
+    *("cell_types", "images", "image_dir", "image_urls", "max_image_megapixels", "strict", "strict_template"),
 }
 
 Columns = dict[str, np.ndarray]
@@ -54,8 +54,6 @@ def token_settings(data: SourceConfig) -> dict[str, Any]:
         settings["overlong"] = settings["overlong"] or "drop"
     if settings.get("allow_missing_prompt"):  # as before the option existed, so that those digests stay the same
         del settings["allow_missing_prompt"]
-    if not data.strict:  # likewise
-        del settings["strict"]
     if not data.has_row_weights:  # likewise
         settings.pop("row_weights", None)
     if isinstance(data, LearningSourceConfig) and not (data.splits_each_path and data.splits_rows):  # likewise

@@ -325,6 +325,8 @@ def _find_or_write(
         "train": [source.digest for source in sources],
         "eval": [source.digest for source in eval_sources],
     }
+    if data.strict:  # tokens that were made without it may come from rows that it rejects
+        content["strict"] = True
 
     def load_or_write(entry: Path, has_images: bool = False) -> cache.Entry:
         if (found := load_entry(entry)) is not None:
