@@ -53,7 +53,7 @@ def is_run(path: Path) -> bool:
         return True
     # A start writes its pid into the lock, then config.yaml, and only then choices.json, which 0.1.0 and 0.2.0 lack.
     try:
-        has_corrupt_manifest = not manifest and (path / MANIFEST).is_file()
+        has_corrupt_manifest = not manifest and is_file(path / MANIFEST)
         if not (has_corrupt_manifest or (path / ".lock").read_bytes().isdigit()):
             return False
         config = read_yaml(path / RUN_CONFIG)
@@ -64,18 +64,18 @@ def is_run(path: Path) -> bool:
 
 def is_checkpoint(place: Path) -> bool:
     """Whether a directory is a checkpoint. Once its model is written, it also has the manifest of a finished run."""
-    return (place / LOOP_STATE).is_file()
+    return is_file(place / LOOP_STATE)
 
 
 def has_iterations(run_dir: Path) -> bool:
     """Return whether a RAFT iteration has stored responses, from which the run resumes even without a checkpoint."""
-    return any(path.stat().st_size for path in (run_dir / "samples").glob("*iteration_*/*.jsonl"))
+    return any(path.stat().st_size for path in entries(run_dir / "samples", "*iteration_*/*.jsonl"))
 
 
 def model_files(folder: Path) -> dict[str, Path]:
     """The files of a model by name, without hidden ones and documentation; {} if there is no such directory."""
-    paths = sorted([*folder.glob("[!.]*"), *folder.glob("*/*.jinja")]) if folder.is_dir() else []
-    return {str(path.relative_to(folder)): path for path in paths if path.is_file() and path.suffix != ".md"}
+    paths = sorted([*entries(folder, "[!.]*"), *entries(folder, "*/*.jinja")]) if is_dir(folder) else []
+    return {str(path.relative_to(folder)): path for path in paths if is_file(path) and path.suffix != ".md"}
 
 
 def has_checkpoint(run_dir: Path) -> bool:
@@ -84,15 +84,13 @@ def has_checkpoint(run_dir: Path) -> bool:
 
 def unnamed_checkpoints(run_dir: Path) -> list[Path]:
     """Return the checkpoints that are complete, but were not renamed. A resume renames them."""
-    return sorted(path.parent for path in (run_dir / CHECKPOINTS).glob(f"{PARTIAL_PREFIX}step_*/{DIGESTS}"))
+    return sorted(path.parent for path in entries(run_dir / CHECKPOINTS, f"{PARTIAL_PREFIX}step_*/{DIGESTS}"))
 
 
 def has_parts(run_dir: Path) -> bool:
     """Whether a part of the work stays done, whatever is added."""
-    stored = (run_dir / PARTS).glob("*/**/*")
-    return any(path.is_file() for path in stored) or any(
-        (run_dir / name).is_file() for name in (JUDGEMENTS, EXPORT_RECORD)
-    )
+    stored = entries(run_dir / PARTS, "*/**/*")
+    return any(is_file(path) for path in stored) or any(is_file(run_dir / name) for name in (JUDGEMENTS, EXPORT_RECORD))
 
 
 def has_model(checkpoint: Path) -> bool:

@@ -26,6 +26,7 @@ import torch
 
 from rlhf_cli.common import notices
 from rlhf_cli.common.notices import Notice, notify
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.distributed import checkpoint
 from rlhf_cli.distributed.checkpoint import WRITE_FAILURES, Parts
 from rlhf_cli.distributed.ranks import any_rank, from_main, gather_objects
@@ -108,7 +109,7 @@ class Checkpointer:
         saved = checkpoint.saved_state(path)
         for step in kept_steps(saved):
             directory = best_dir(run_dir, step)
-            if needs_weights and not directory.is_dir():
+            if needs_weights and not is_dir(directory):
                 problem = f"{path} refers to the best weights so far in {directory}, which is missing"
                 raise CheckpointError(f"{problem}; restore it, or remove {path}")
         if saved["data_digest"] != self._state.data_digest:
