@@ -27,6 +27,8 @@ def is_dir(path: Path | str) -> bool:
 
 def entries(folder: Path, pattern: str) -> list[Path]:
     """Return the sorted paths that `folder.glob(pattern)` yields, for a pattern that does not end with `**`."""
+    if folder.name == "lost+found":  # at the top of a volume, and only root may read it
+        return []
     first, _, rest = pattern.partition("/")
     if first == "**":
         inner = [path for path in _listed(folder) if not path.is_symlink() and is_dir(path)]
