@@ -50,6 +50,7 @@ def load_tax_text(
     data = TaxDataConfig(
         path=settings.tax_path,
         limit=settings.tax_rows,
+        strict=False,  # no option could turn it off, and the text is never trained on
         template=own.template,
         max_length=min(context_length, TAX_LENGTH),
         overlong="truncate",
