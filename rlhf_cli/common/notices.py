@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import errors
+from rlhf_cli.common import presence
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.stage_prefix import with_stage
 
@@ -249,7 +250,7 @@ def _claim_among_stages(notice: Notice) -> bool:
     earlier = [other for _, other in _read(folder) if other.name == notice.name]
     if any((other.subject or other.message) in notice.message for other in earlier):
         return False
-    if folder.is_dir():  # another node does not have it
+    if presence.is_dir(folder):  # another node does not have it
         _write(folder, notice)
     return True
 
@@ -259,14 +260,14 @@ def _write(folder: Path, notice: Notice) -> None:
     path = folder / f"{sha256(ascii(notice.key).encode()).hexdigest()}.json"
     aside = path.with_suffix(f".{os.environ.get('RANK', 0)}_{threading.get_native_id()}")
     with suppress(OSError):  # a full disk must not end the run
-        if not path.exists():
+        if not presence.exists(path):
             folder.mkdir(parents=True, exist_ok=True)
             aside.write_text(json.dumps(notice), encoding="utf-8")
             aside.rename(path)
 
 
 def _read(folder: Path) -> Iterator[tuple[Path, Notice]]:
-    for path in sorted(folder.glob("*.json")):
+    for path in presence.entries(folder, "*.json"):
         with suppress(OSError, ValueError):
             yield path, Notice(*json.loads(path.read_text(encoding="utf-8")))
 

@@ -77,7 +77,7 @@ def load_tokenizer(
         raise empty
     try:
         folder = str(path)
-        if is_hub_id(folder) and not local.is_dir():  # by name, transformers misses named templates when it is offline
+        if is_hub_id(folder) and not is_dir(local):  # by name, transformers misses named templates when it is offline
             folder = str(fetch_model(HubModel(folder, revision, needs_weights=False)))
         check_depth(folder, None)  # transformers looks at the model's config, too
         tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(folder, trust_remote_code=trust_remote_code)

@@ -17,6 +17,7 @@ from typing import Any
 from rlhf_cli import __version__
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import Handler, stored_notices
+from rlhf_cli.common.presence import exists, is_dir
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.options.schema import STAGES, flatten, public, split_function
 from rlhf_cli.options.schema.source_types import GRADING
@@ -244,9 +245,9 @@ def inputs(config: dict[str, Any], found: list[dict[str, str]]) -> dict[str, str
     if adapter := _start_adapter(config):
         paths.add(Path(adapter.path).resolve())
     return {
-        str(path): digest_tree(path) if path.is_dir() else digest_file(path)
+        str(path): digest_tree(path) if is_dir(path) else digest_file(path)
         for path in sorted(paths)
-        if path.exists() and str(path) not in of_runs  # what does not exist is a hub id
+        if exists(path) and str(path) not in of_runs  # what does not exist is a hub id
     }
 
 
@@ -318,14 +319,14 @@ def _local_lora_base(config: dict[str, Any]) -> Path | None:
     with suppress(ModelError):  # reported when the model is loaded
         found = find(path)
         base = Path(found.base or found.path)
-        return base if base.is_dir() else None
+        return base if is_dir(base) else None
     return None
 
 
 def _adapter_base_digest(adapter: Artifact) -> str | None:
     """Digest of an adapter's local base. Raises ModelError if the base has changed since the adapter was trained."""
     base = Path(str(adapter.base))
-    digest = digest_tree(base) if adapter.base and base.is_dir() else None
+    digest = digest_tree(base) if adapter.base and is_dir(base) else None
     if digest and not adapter.has_base(base):
         raise ModelError(f"model.path: {base} has changed since {adapter.named} was trained on it; restore it")
     return digest
@@ -344,4 +345,4 @@ def _base_digest(config: dict[str, Any], found: list[dict[str, str]]) -> str | N
         return None
     directory = Path(path).expanduser()
     of_runs = {entry["run_dir"]: entry["digest"] for entry in found}
-    return of_runs.get(str(directory.resolve())) or (digest_tree(directory) if directory.is_dir() else None)
+    return of_runs.get(str(directory.resolve())) or (digest_tree(directory) if is_dir(directory) else None)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common import presence
 from rlhf_cli.common.files import read_object, read_rows, read_yaml
 from rlhf_cli.common.words import is_unspaced
 from rlhf_cli.errors import DataError
@@ -82,7 +83,7 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
             notice["name"] = "failed_result"  # the run stays complete, like one that was accepted
     if not manifest.get("started_by"):
         # Releases up to 0.3.0 all stored the version "0.1.0". Of these, only 0.3.0 wrote choices.json.
-        manifest["started_by"] = "0.3.0" if (run_dir / CHOICES).is_file() else "0.2.0"
+        manifest["started_by"] = "0.3.0" if presence.is_file(run_dir / CHOICES) else "0.2.0"
     last = option_in(manifest, "versions.rlhf-cli")
     if last == "0.1.0":
         manifest["versions"] = manifest["versions"] | {"rlhf-cli": "0.3.0 or earlier"}
@@ -145,7 +146,7 @@ def _with_conversations(options: Mapping[str, Any], sources: list[Values]) -> Va
 
 def _labels(manifest: Mapping[str, Any], run_dir: Path) -> list[str] | None:
     """Return the labels of a classifier, which releases up to 0.4.0 stored only with its results."""
-    results = [manifest, *map(read_object, sorted(run_dir.glob("evaluation/step_*.json"))[-1:])]
+    results = [manifest, *map(read_object, presence.entries(run_dir, "evaluation/step_*.json")[-1:])]
     return next(filter(None, (option_in(result, "reward.labels") for result in results)), None)
 
 
@@ -157,12 +158,12 @@ def _unrecorded_values(run_dir: Path) -> Values:
         values |= {"dpo.sft_coef": 0.0} if option_in(config, "dpo.sft_coef") == AUTO else {}
         is_critics_too = option_in(config, "ppo.advantage") == "gae" and not option_in(config, "ppo.critic_lr")
         values |= {"ppo.critic_lr": rate} if is_critics_too else {}
-    if option_in(config, "optim.lr") == 0 and (run_dir / METRICS).is_file():
+    if option_in(config, "optim.lr") == 0 and presence.is_file(run_dir / METRICS):
         lines, _ = read_rows(run_dir / METRICS, lambda line: isinstance(line.get("learning_rate"), float))
         logged = [line["learning_rate"] for line in lines]
         if len(logged) > 1 and logged[-1] <= logged[-2]:  # the warm-up is over, so the log has the peak
             values["optim.lr"] = max(logged)
-    for path in (run_dir / CHECKPOINTS).glob(f"step_*/{LOOP_STATE}"):
+    for path in presence.entries(run_dir / CHECKPOINTS, f"step_*/{LOOP_STATE}"):
         state = read_object(path)
         rates = {"optim.lr": option_in(state, "loop.lr"), "ppo.critic_lr": option_in(state, "loop.critic_lr")}
         values |= {option: rate for option, rate in rates.items() if rate}

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rlhf_cli.common.presence import exists
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows, Tokens, repeats_from_weights
 from rlhf_cli.data.images import ImageTokens
@@ -343,7 +344,7 @@ def _find_or_write(
         return entry, load_or_write(entry), None
     # An entry without the mark may have been written with the images ignored.
     survey = None
-    if entry.exists() and (data.image_dir or not (entry / images.TEXT_ONLY).exists()):
+    if exists(entry) and (data.image_dir or not exists(entry / images.TEXT_ONLY)):
         survey = images.survey_images(data, sources, eval_sources)
     if survey is None:
         with suppress(images.FoundMedia), images.watching([*sources, *eval_sources], images.raise_found_media):

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.common.user_code import LoadedFunction, code_of, describe_error, import_name
 from rlhf_cli.common.user_code.containment import own_directory
 from rlhf_cli.common.user_code.pinned import read_source
@@ -251,7 +252,7 @@ class FunctionSource:
     def _form_key(self) -> str:
         """An edited function may want another form."""
         file = Path(self.code.co_filename) if self.code else None
-        code = sha256(read_source(file)).hexdigest() if file is not None and file.is_file() else ""
+        code = sha256(read_source(file)).hexdigest() if file is not None and is_file(file) else ""
         return blake2b(json.dumps([self.name, self.config.function, code]).encode(), digest_size=8).hexdigest()
 
     def _call_adapting(self, texts: Sequence[ScoredText]) -> Any:

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import whole_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.common.words import count_words, split_words
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import CheckpointError, RunFailed
@@ -63,7 +64,7 @@ class VerdictStore:
         self.path = path
         self.verdicts: dict[str, Verdict] = {}
         self._lock = threading.Lock()
-        if path is None or not path.is_file():
+        if path is None or not is_file(path):
             return
         for row in whole_rows(path, "remove that line, and its verdict is requested again"):
             if row["version"] > VERDICTS_VERSION:

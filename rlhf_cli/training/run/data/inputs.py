@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.common.files import directory_aside
+from rlhf_cli.common.presence import is_dir
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
 from rlhf_cli.data.prepare.conversations import check_episode_marks, check_marks, trained_template
 from rlhf_cli.data.prepare.feedback import prepare_feedback
@@ -127,7 +128,7 @@ def load_tokenizer_bundle(
     options = with_first_template(config, TEMPLATES["none"], run)
     folder = run_dir / "tokenizer"
     with nullcontext() if run is None else long_work():  # the other ranks wait for the files
-        if (run is None or run.ranks.is_main) and not folder.is_dir():
+        if (run is None or run.ranks.is_main) and not is_dir(folder):
             template = named_template(options.template)._replace(system_prompt=options.system_prompt or "")
             read_texts: Any = comparison_texts if isinstance(config.data, PreferenceDataConfig) else train_texts
             trained = train_tokenizer(settings.train, read_texts(config.data, template), settings.vocab_size)

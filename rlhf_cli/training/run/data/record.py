@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, cast
 
+from rlhf_cli.common import presence
 from rlhf_cli.common.files import write_json
 from rlhf_cli.data.prepare.record import Prepare, Prepared, Record, data_changed, parser_version, record_of
 from rlhf_cli.distributed.checkpoint import saved_state
@@ -81,7 +82,7 @@ def _load_unchanged[PreparedT: Prepared](
 def _read_all(run_dir: Path) -> dict[str, Record]:
     """The records by role; {} without the file. Raises CheckpointError if it is corrupt or of a newer release."""
     path = run_dir / RECORD
-    if not path.exists():
+    if not presence.exists(path):
         return {}
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
@@ -136,15 +137,15 @@ def read_record(run_dir: Path, role: Role) -> Record | None:
     manifest = read_manifest(run_dir)
     if manifest.get("conventions", {}).get("lacks_data_record"):
         return Record(digests[0], None, digests[0], None, manifest["data"] if role == "data" else [], {})
-    exists = (run_dir / RECORD).exists()
+    exists = presence.exists(run_dir / RECORD)
     raise _unusable(run_dir, f"lacks this run's record of {role!r}" if exists else "is missing")
 
 
 def _stored_digests(run_dir: Path) -> Iterator[str]:
     """The data digests in the checkpoints, newest first, and in the stored responses of RAFT. Any may be corrupt."""
-    for checkpoint in sorted(run_dir.glob("checkpoints/step_*"), reverse=True):
+    for checkpoint in sorted(presence.entries(run_dir, "checkpoints/step_*"), reverse=True):
         with suppress(OSError, ValueError, KeyError, TypeError):
             yield saved_state(checkpoint)["data_digest"] or ""
-    for request in run_dir.glob("samples/*iteration_*/request.json") if has_iterations(run_dir) else ():
+    for request in presence.entries(run_dir, "samples/*iteration_*/request.json") if has_iterations(run_dir) else ():
         with suppress(OSError, ValueError, KeyError, TypeError):
             yield json.loads(request.read_text(encoding="utf-8"))["data"]

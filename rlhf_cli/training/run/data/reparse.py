@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.common.presence import is_file
+from rlhf_cli.common.presence import entries, is_file
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, Prepared, Record, data_changed, edited_files, record_of
 from rlhf_cli.data.read.sources import SourceError
@@ -135,5 +135,5 @@ def _report_changes(run: Run[Any], changes: list[str]) -> None:
         earlier = read_manifest(run.run_dir).get("data_changes") or []
         update_manifest(run.run_dir, data_changes=[*earlier, {"time": utc_now(), "changes": changes}])
         # The responses of an unfinished RAFT iteration belong to the old prompts.
-        for folder in run.run_dir.glob("samples/.iteration_*"):
+        for folder in entries(run.run_dir, "samples/.iteration_*"):
             shutil.rmtree(folder)
