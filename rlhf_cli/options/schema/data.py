@@ -343,7 +343,7 @@ class ComparisonDataConfig(PreferenceDataConfig):
     )
     validation_split_percentage: FloatOrAuto = opt(UnsetFloat(0.0), SPLIT_HELP, ge=0, lt=100)
     split_by: Literal["prompt", "row"] = opt(
-        "prompt", "pairs and rankings: hold out whole prompts, or exactly the last rows", before="row"
+        "prompt", "pairs and rankings: hold out whole prompts, or the last rows one by one", before="row"
     )
     split_seed: int = opt(0, "seed of a sampled validation split: auto, or one of labelled texts", ge=0)
 
