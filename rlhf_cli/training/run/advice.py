@@ -10,6 +10,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.options.schedule import num_steps, steps_per_epoch
 from rlhf_cli.options.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
 from rlhf_cli.options.schema.effects import length_options
+from rlhf_cli.options.schema.options import LimitedIterations
 from rlhf_cli.training.run.commands import as_value
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning in its dry run
@@ -50,10 +51,14 @@ def length_in_iterations(config: RlConfig) -> RunLength:
     iterations = config.iterations
     steps = iterations.num_iterations * iterations.num_steps
     wanted = max(ADVISED_STEPS, 2 * steps)
-    longer = f"{config.stage}.num_iterations={math.ceil(wanted / iterations.num_steps)}"
-    if config.train.epochs is not None:  # either may end the run
-        longer = f"train.epochs={config.train.epochs * math.ceil(wanted / steps):g} {longer}"
-    length = RunLength(steps, longer)
+    count = iterations.num_iterations
+    wanted_count = math.ceil(wanted / iterations.num_steps)
+    options = []
+    if config.train.epochs is not None:
+        options.append(f"train.epochs={config.train.epochs * math.ceil(wanted / steps):g}")
+    if config.train.epochs is None or (isinstance(count, LimitedIterations) and count.limit < wanted_count):
+        options.append(f"{config.stage}.num_iterations={wanted_count}")
+    length = RunLength(steps, " ".join(options))
     if config.train.save_every or config.models.keeps_final_state:
         return length._replace(in_place=_extending(config))
     option = STAGES[config.stage].branch_option

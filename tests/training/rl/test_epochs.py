@@ -49,7 +49,7 @@ def test_a_run_says_how_many_prompts_it_takes():
 
 def test_advice_lengthens_a_run_by_the_option_that_decides():
     config = with_epochs(config_of("grpo", "train.epochs=1.5"), 100_000)
-    assert length_in_iterations(config).longer == f"train.epochs=3 ppo.num_iterations={2 * config.ppo.num_iterations}"
+    assert length_in_iterations(config).longer == "train.epochs=3"
     config = with_epochs(config_of("grpo", "train.epochs=1.5 grpo.num_iterations=50"), 100_000)
     assert length_in_iterations(config).longer == "train.epochs=3 ppo.num_iterations=100"
 
