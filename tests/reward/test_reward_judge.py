@@ -107,8 +107,7 @@ def test_an_invalid_or_interrupted_reply_is_asked_again_and_paid_for(server, rep
     assert scores(rewards, texts("xx")) == [0.2]
     assert rewards.take_metrics()["reward_stats/judge/input_tokens"] == 300
     server.answers = [reply, reply, by_length]
-    is_interrupted = reply["choices"][0]["finish_reason"] != "stop"
-    assert scores(opened(server.url, retries=1), texts("xx")) == [None if is_interrupted else 0]
+    assert scores(opened(server.url, retries=1), texts("xx")) == [0]
 
 
 def test_a_truncated_reply_is_not_paid_for_again(server):

@@ -219,7 +219,7 @@ class Judge(JsonServer):
             problem = f"the server read only {num_read} tokens of {num_words:.0f} words; raise its context length"
             return Verdict(None, problem=problem, is_blocked=True), "final"
         if ending not in NORMAL_ENDINGS:
-            return Verdict(None, problem=f"the reply ended with {ending[:50]!r}"), "invalid"
+            return Verdict(None, problem=f"the reply ended with {ending[:50]!r}", is_blocked=True), "invalid"
         reply = _text_of(message.get("content"))
         if better := read_verdict(reply, question.field):
             return Verdict(better), "final"
