@@ -291,6 +291,18 @@ def test_without_held_out_prompts_a_collapse_in_training_fails_the_run(name):
         assert bool(find_failure(monitor.config, monitor.state, outcome)) == fails
 
 
+@pytest.mark.parametrize(("in_training", "fails"), [(0.7, True), (0.1, False)])
+def test_training_confirms_a_collapse_on_few_held_out_prompts(in_training, fails):
+    monitor = monitor_of()
+    state = monitor.state
+    state.iteration = 1
+    values = {monitor.config.selection.measure: [1.0] * 10}
+    state.evaluations = [{"iteration": number, "values": values, "tiers": {}, "scale": [0, 1]} for number in (0, 1)]
+    state.evaluations[-1]["signs"] = {"repetition_rise": 0.7}
+    state.watched = [{"repetition_rise": in_training, "prompts": N}]
+    assert bool(find_failure(monitor.config, state, choose_outcome(monitor.config, state))) == fails
+
+
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
 def test_a_collapse_is_recorded_also_if_the_user_asks_for_the_last_policy(stage):
     outcome, monitor = replay(BROKEN["blanks"], stage, result="last")

@@ -65,8 +65,8 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
 def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
     """Return the limits that a policy exceeds under a learned reward, by more than chance explains.
 
-    Its signs are those on held-out prompts if there are enough, and else those in training. Its KL counts only in a
-    run that chooses its result.
+    Its signs are those on held-out prompts if there are enough, and else those in training. In a run that chooses its
+    result, its KL counts too, and so does a sign that exceeds its limit in both places.
     """
     plan = config.selection
     if plan is None or config.alarms is None or not config.has_learned_reward:
@@ -74,14 +74,17 @@ def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
     evaluation = evaluation_at(state.evaluations, iteration)
     rises = evaluation.get("signs", {}) if evaluation else {}
     count: float = count_prompts(evaluation) if evaluation else 0
-    if count < FEWEST_CLEAR and iteration == state.iteration and state.watched:
-        rises = state.watched[-1]
+    in_training = state.watched[-1] if iteration == state.iteration and state.watched else {}
+    if count < FEWEST_CLEAR and in_training:
+        rises = in_training
         count = rises.get(NUM_PROMPTS, 0)
     # The difference of two fractions on N prompts has a standard error of at most √(1 / 2N).
     chance = CLEAR_ERRORS / math.sqrt(2 * count) if count else math.inf
-    faults = exceeded_signs(rises, {name: max(limit, chance) for name, limit in sign_limits(config.alarms).items()})
+    limits = sign_limits(config.alarms)
+    faults = exceeded_signs(rises, {name: max(limit, chance) for name, limit in limits.items()})
     if evaluation is not None and plan.chooses:
-        faults |= faults_of(evaluation, Rule("", config.max_kl))
+        confirmed = {name: limits[name] for name in exceeded_signs(in_training, limits)}
+        faults |= faults_of(evaluation, Rule("", config.max_kl, confirmed))
     return faults
 
 
