@@ -50,8 +50,8 @@ stage evaluate "task=$TASKS" vars.method=ppo_no_kl "vars.seed=$SEEDS"
 
 # The other methods, and PPO-ptx.
 if [[ ",$TASKS," == *,film,* ]]; then
-    stage ppo +experiment=ppo,ppo_ptx "vars.seed=$SEEDS"
-    stage raft vars.method=raft "vars.seed=$SEEDS"
+    overtrain ppo +experiment=ppo,ppo_ptx "vars.seed=$SEEDS"
+    overtrain raft vars.method=raft "vars.seed=$SEEDS"
     overtrain dpo vars.method=dpo "vars.seed=$SEEDS"
     stage evaluate vars.method=ppo,raft,dpo "vars.seed=$SEEDS"
 fi

@@ -1,7 +1,9 @@
 """A DeepSpeed JSON file: the ways to name it, the options that it sets, resuming, and training with it."""
 
 import json
+from contextlib import chdir
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch
@@ -226,7 +228,9 @@ def test_a_file_named_like_the_option_gets_no_stage_prefix(tmp_path):
 @pytest.mark.distributed
 @pytest.mark.parametrize("line", ["deepspeed=ds.json", "deepspeed=zero2 deepspeed.json.communication_data_type=fp32"])
 def test_the_ranks_can_sum_gradients_in_fp32(ranks, line):
-    settings = compose({"zero_optimization": {"stage": 2}, "communication_data_type": "fp32"}, line).config.deepspeed
+    content = {"zero_optimization": {"stage": 2}, "communication_data_type": "fp32"}
+    with TemporaryDirectory() as folder, chdir(folder):  # a rank has no fixtures
+        settings = compose(content, line).config.deepspeed
     model = tiny_model().bfloat16()
     engine = make_engine(model, param_groups(model, 0), OptimConfig(), settings, torch.bfloat16, ranks)
     assert engine.inner.optimizer.communication_data_type == torch.float32

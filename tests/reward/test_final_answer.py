@@ -68,7 +68,7 @@ def generated(folder, row, jinja, responses):
     samples = []
     for text in responses:
         ids = np.array(tokenizer.encode(text, add_special_tokens=False), np.int32)
-        samples.append(Sample.from_response(prompt, Response(ids, text, len(ids), "length")))
+        samples.append(Sample.from_response(prompt, Response(ids, text, len(ids), "eos")))
     return samples, response_format(tokenizer, chosen)
 
 

@@ -192,7 +192,7 @@ def evaluated(place, run_on_ranks):
 def test_the_table_of_an_evaluation_follows_from_its_responses(place, evaluated):
     lines = rows(place / "evaluated/responses.jsonl")
     assert all(line["correct"] == (len(line["response"]) % 2 == 0) for line in lines)
-    assert any(line["extracted_answer"] for line in lines)
+    assert not any(line["extracted_answer"] for line in lines if line["ending"] == "length"), "none has a mark"
     table = evaluated["accuracy_table"]
     assert_recounted(table, lines)
     assert evaluated["policies"][f"{place}/b"]["pass@2"] == table[-1]["metrics"]["pass@2"]["mean"]

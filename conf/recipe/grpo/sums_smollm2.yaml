@@ -8,7 +8,7 @@ data:
   max_prompt_length: 64
   validation_split_percentage: 5
 generation:
-  max_new_tokens: 16
+  max_new_tokens: 32
 reward:
   sources: [{type: math}]
 ppo:
