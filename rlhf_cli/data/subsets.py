@@ -28,7 +28,7 @@ def label_in(columns: Columns, name: str) -> str:
 
 
 def subset_digest(columns: Columns) -> int:
-    return text_digest(repr([columns.get(name) for name in (BENCHMARK_COLUMN, *SUBSET_COLUMNS)]))
+    return text_digest(repr([columns.get(name) for name in (BENCHMARK_COLUMN, "task", *SUBSET_COLUMNS)]))
 
 
 def dividing_column(

@@ -356,7 +356,7 @@ def both_sides(examples: Iterable[Example], eval_examples: Iterable[Example]) ->
 
 
 def eval_count(total: int, percentage: float) -> int:
-    """How many of the last rows are for evaluation: the percentage rounded up, at least one unless it is 0."""
+    """How many rows are for evaluation: the percentage rounded up, at least one unless it is 0."""
     return math.ceil(Fraction(str(float(percentage))) * total / 100)  # exact: 0.1 has no float
 
 

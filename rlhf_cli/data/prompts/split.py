@@ -30,7 +30,7 @@ def _evaluation_rows(data: PromptDataConfig, index: np.ndarray) -> np.ndarray:
         return np.asarray(index["source"] >= len(paths_of(data.path)))
     keys = np.zeros(len(index), KEYS)
     keys[["prompt", "row"]] = problem_digests(index)
-    keys["label"] = np.where(keys["row"] == index["digest"], index["columns"], index["digest"])
+    keys["label"] = np.where(keys["row"] == index["digest"], index["label"], index["digest"])
     keys[["subset", "entry"]] = index[["subset", "source"]]
     return held_out_rows(keys, data, by_row=not data.splits_each_path)
 

@@ -11,6 +11,7 @@ import numpy as np
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.images import without_paths
+from rlhf_cli.data.parse.fields import find_column
 from rlhf_cli.data.parse.samples import is_sample
 from rlhf_cli.data.prompts.encoding import decode, decode_row, encode, encode_row
 from rlhf_cli.data.prompts.mapped import MappedFile, ScratchFile
@@ -32,6 +33,7 @@ INDEX = np.dtype(
         ("source", "<i4"),  # among the entries of data.path, followed by those of data.eval_path
         ("has_images", "?"),
         ("columns", "<u8"),  # a digest of those that can make two problems of one prompt
+        ("label", "<u8"),  # of its response or answer, or else of its columns
         ("subset", "<u8"),
     ]
 )
@@ -95,7 +97,7 @@ class PromptWriter:
         has_images = isinstance(row, rows.DialogueRow) and bool(rows.images_in(row.messages))
         positions = (*self._original_span, row_start, row_end, row_end)
         item = (*positions, num_tokens, token_ids is not None, digest, source, has_images)
-        self._index += np.array((*item, _columns_digest(row.columns), subset_digest(row.columns)), INDEX).tobytes()
+        self._index += np.array((*item, *_column_digests(row.columns), subset_digest(row.columns)), INDEX).tobytes()
 
     def read(self, row_numbers: np.ndarray) -> Iterator[tuple[int, rows.TrainingRow, np.ndarray]]:
         """Yield each row number with its row and its tokens."""
@@ -124,10 +126,15 @@ class PromptWriter:
         return StoredPrompts(self._file.mapped())
 
 
-def _columns_digest(columns: Mapping[str, Any]) -> int:
-    """A row's response, and the results of a sample, tell nothing about the problem."""
-    kept = {name: value for name, value in columns.items() if value is not None and not isinstance(value, Reply)}
-    return 0 if is_sample(columns) else rows.text_digest(repr(sorted(without_paths(kept).items())))
+def _column_digests(columns: Mapping[str, Any]) -> tuple[int, int]:
+    """Return `columns` and `label` of INDEX. The columns of a row with responses describe those, not its problem."""
+    original = rows.original_row(columns)
+    reply = next((value for value in columns.values() if isinstance(value, Reply)), None)
+    kept = {name: value for name, value in columns.items() if value is not None}
+    digest = rows.text_digest(repr(sorted(without_paths(kept).items())))
+    is_comparison = any(find_column(original, field) for field in ("chosen", "responses"))
+    has_responses = is_comparison or is_sample(columns) or (reply is not None and "answer" not in original)
+    return 0 if has_responses else digest, digest if reply is None else rows.text_digest(reply)
 
 
 class _RowReader:

@@ -147,6 +147,26 @@ def test_a_split_of_only_trained_rows_gives_them_back(stage, sides):
     assert was_raised("no_held_out")
 
 
+@pytest.mark.parametrize("column", ["answer", "task"])
+def test_rl_keeps_the_last_label_of_a_sorted_file(column, prepare):
+    rows = [{"id": number, "prompt": f"q{number}", column: f"label {number // 50}"} for number in range(500)]
+    trained = prepare("rl", rows, validation_split_percentage=10).train
+    assert sum(prompt.columns["id"] >= 450 for prompt in trained) >= 35
+
+
+@pytest.mark.parametrize("responses", [{"chosen": "a", "rejected": "b"}, {"response": "a"}], ids=str)
+def test_an_id_does_not_make_responses_separate_problems(responses, prepare):
+    rows = [{"id": number, "prompt": f"q{number // 12}", **responses} for number in range(720)]
+    prepared = prepare("rl", rows, num_held_out=20)
+    assert len(prepared.eval) == 20
+    assert not {prompt.text for prompt in prepared.eval} & {prompt.text for prompt in prepared.train}
+
+
+def test_the_answers_of_a_task_are_separate_problems(prepare):
+    rows = [{"prompt": "Guess", "answer": f"n{number}"} for number in range(30)]
+    assert len(prepare("rl", rows[:25], eval_rows=rows[24:]).eval) == 5
+
+
 def test_a_row_that_a_weight_skips_is_evaluated(sides):
     rows = [(f"q{number}", "yes") for number in range(20)]
     train, evaluated = sides("dpo", rows, eval_rows=rows, weights=[0.5])
