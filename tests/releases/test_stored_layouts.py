@@ -40,7 +40,8 @@ def parameters(checkpoint):
 
 
 def losses(run_dir):
-    return [line[name] for line in read_metrics(run_dir) for name in ("loss", "eval_loss") if name in line]
+    """Not `eval_loss`: these runs have evaluated on their training rows, and so resume without evaluation."""
+    return [line["loss"] for line in read_metrics(run_dir) if "loss" in line]
 
 
 @pytest.mark.parametrize("name", [name for name, (stage, *_) in COMMANDS.items() if stage != "ppo"])
@@ -117,4 +118,7 @@ def test_only_a_new_run_is_rejected_for_targets_outside_the_language_model(name,
     assert cli.main([*command, "--dry-run", "launch.num_processes=2", "train.micro_batch_size=2"]) == 0
     assert "on GPUs of" in capfd.readouterr().out
     assert cli.main(command) == 0
-    assert cli.main([*command, "run_dir=runs/new", "--dry-run"]) == 2
+    capfd.readouterr()
+    new = [word for word in command if "eval_" not in word]
+    assert cli.main([*new, "run_dir=runs/new", "--dry-run"]) == 2
+    assert "lora.target_modules" in capfd.readouterr().err

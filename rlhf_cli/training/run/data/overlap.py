@@ -15,6 +15,7 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prompts.sequence import select_prompts
 from rlhf_cli.data.read.sources import SourceError, eval_paths
 from rlhf_cli.ops.sampling import mix_64
+from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.options.schema import FeedbackDataConfig, LearningSourceConfig
 from rlhf_cli.training.run.data.leakage import prompt_digests, row_digests, trained_digests
 
@@ -35,6 +36,8 @@ def prepare_apart(data: Any, prepare: Callable[[Any], Any], report: Callable[[st
     prepared = prepare(data)
     is_trained = np.zeros(0, np.bool_) if prepared.eval is None else trained_eval_rows(data, prepared)
     if is_trained.all() and eval_paths(data):
+        if planned_command.get(PlannedCommand()).resumed:  # a dry run; `parse_again` applies this remedy to the run
+            return prepare(replace(data, **without_evaluation(data)))
         problem = f"all {len(is_trained):,} evaluation rows are also in data.path, so none is held out"
         advice = "Name other rows, remove these from data.path, or train without evaluation"
         key = "data.eval_path" if data.eval_path else "data.eval_split"

@@ -11,6 +11,7 @@ from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.options.schema import DataConfig, PromptDataConfig, TrainingSourceConfig
 from rlhf_cli.options.schema.sections import TaxConfig
 from rlhf_cli.training.run.data.images import load_text
@@ -69,7 +70,8 @@ def load_tax_text(
     is_trained = np.isin(rows.row_digests, known)
     if is_trained.all():
         problem = f"eval.tax_path: all {len(rows):,} rows are also trained on"
-        if run is None or not from_main(lambda: read_record(run.run_dir, "data")):
+        planned = planned_command.get(PlannedCommand())
+        if not (planned.resumed if run is None else from_main(lambda: read_record(run.run_dir, "data"))):
             raise DataError(f"{problem}. Set it to other text, or remove it")
         notify("no_held_out", f"{problem}, so the resumed run no longer measures the alignment tax")
         return None
