@@ -174,6 +174,7 @@ def section_of[Section](config: schema.StageConfig, kind: type[Section]) -> Sect
 def _check_data(problems: Problems, config: schema.StageConfig, options: dict[str, Any]) -> None:
     if config.READS_SAMPLES and config.run_dir and has_judgements(Path(config.run_dir).expanduser()):
         return  # it has its own copy of the responses
+    data = section_of(config, schema.SourceConfig)
     for key, field in schema.STAGES[config.stage].options.items():
         for path in paths_of(options.get(key)) if names_data(field) else ():
             if is_within(path, problems.pending):
@@ -182,6 +183,8 @@ def _check_data(problems: Problems, config: schema.StageConfig, options: dict[st
                 continue  # it takes samples of runs that have made no rows
             try:
                 open_source(schema.SourceConfig(strict=False), path, key=key, split="")
+                if key == "data.path" and data and data.strict and is_dir(path) and not is_run(Path(path)):
+                    open_source(data, path)  # a chain must not train before it finds a file that would be omitted
             except SourceError as error:
                 problems.append(error.problem)
             except RlhfError as error:
