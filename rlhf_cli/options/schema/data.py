@@ -32,7 +32,7 @@ CACHE_HELP = "directory of the token cache; null = $RLHF_CACHE or ~/.cache/rlhf"
 AUTO_SPLIT_HELP = (
     "auto = a sample of 10 to 20%, at most 2,000 rows, unless there are under 50 rows or separate evaluation data"
 )
-SPLIT_HELP = f"percentage of the rows to hold out for evaluation, taken from the end; {AUTO_SPLIT_HELP}"
+SPLIT_HELP = f"percentage of the rows to hold out for evaluation, taken from the end unless sorted; {AUTO_SPLIT_HELP}"
 OVERLONG_HELP = f"null = drop it, but stop if an automatic limit drops over {MAX_OVERLONG:.0%} of the rows"
 WEIGHTS_HELP = "mixing weights, one per path: how often an epoch sees its rows (0.5 = half of them, 2 = each twice)"
 
