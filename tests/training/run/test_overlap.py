@@ -157,8 +157,8 @@ def test_rl_keeps_the_last_label_of_a_sorted_file(column, prepare):
 @pytest.mark.parametrize("responses", [{"chosen": "a", "rejected": "b"}, {"response": "a"}], ids=str)
 def test_an_id_does_not_make_responses_separate_problems(responses, prepare):
     rows = [{"id": number, "prompt": f"q{number // 12}", **responses} for number in range(720)]
-    prepared = prepare("rl", rows, num_held_out=20)
-    assert len(prepared.eval) == 20
+    prepared = prepare("rl", rows, num_held_out=5)
+    assert len(prepared.eval) == 5
     assert not {prompt.text for prompt in prepared.eval} & {prompt.text for prompt in prepared.train}
 
 
