@@ -11,6 +11,7 @@ import filelock
 import pytest
 
 from rlhf_cli.common.files import write_rows
+from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.read.sources import (
     SourceError,
@@ -109,8 +110,8 @@ def test_a_word_in_a_name_does_not_take_a_file_from_training(tmp_path, names, un
     path = str(repository(tmp_path, *names))
     with pytest.raises(SourceError, match=rf"{unclear}.*data\.strict=false"):
         open_source(DataConfig(), path)
-    unmet = compose_stage("sft", [f"data.path={path}"]).unmet
-    assert any(unclear in problem.message for problem in unmet), "a chain finds it before its first stage"
+    problems = check_request(compose_stage("sft", [f"data.path={path}"]).config, 1, False, False)
+    assert any(unclear in problem.message for problem in problems), "a chain finds it before its first stage"
     assert [file.stem for file in open_source(DataConfig(strict=False), path).files] == names[:1]
     assert len(open_source(DataConfig(), f"{path}/*.jsonl").files) == len(names)
 
