@@ -292,8 +292,9 @@ def test_without_held_out_prompts_a_collapse_in_training_fails_the_run(name):
 
 
 @pytest.mark.parametrize(("in_training", "fails"), [(0.7, True), (0.1, False)])
-def test_training_confirms_a_collapse_on_few_held_out_prompts(in_training, fails):
-    monitor = monitor_of()
+@pytest.mark.parametrize("options", [{}, {"result": "last"}], ids=str)
+def test_training_confirms_a_collapse_on_few_held_out_prompts(options, in_training, fails):
+    monitor = monitor_of(**options)
     state = monitor.state
     state.iteration = 1
     values = {monitor.config.selection.measure: [1.0] * 10}

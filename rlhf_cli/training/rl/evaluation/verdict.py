@@ -65,8 +65,8 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
 def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
     """Return the limits that a policy exceeds under a learned reward, by more than chance explains.
 
-    Its signs are those on held-out prompts if there are enough, and else those in training. In a run that chooses its
-    result, its KL counts too, and so does a sign that exceeds its limit in both places.
+    Its signs are those on held-out prompts if there are enough, and else those in training. A sign that exceeds its
+    limit in both places is no chance either. Its KL counts only in a run that chooses its result.
     """
     plan = config.selection
     if plan is None or config.alarms is None or not config.has_learned_reward:
@@ -82,9 +82,9 @@ def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
     chance = CLEAR_ERRORS / math.sqrt(2 * count) if count else math.inf
     limits = sign_limits(config.alarms)
     faults = exceeded_signs(rises, {name: max(limit, chance) for name, limit in limits.items()})
-    if evaluation is not None and plan.chooses:
+    if evaluation is not None:
         confirmed = {name: limits[name] for name in exceeded_signs(in_training, limits)}
-        faults |= faults_of(evaluation, Rule("", config.max_kl, confirmed))
+        faults |= faults_of(evaluation, Rule("", config.max_kl if plan.chooses else math.inf, confirmed))
     return faults
 
 
