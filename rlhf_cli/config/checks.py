@@ -183,7 +183,8 @@ def _check_data(problems: Problems, config: schema.StageConfig, options: dict[st
                 continue  # it takes samples of runs that have made no rows
             try:
                 open_source(schema.SourceConfig(strict=False), path, key=key, split="")
-                if key == "data.path" and data and data.strict and is_dir(path) and not is_run(Path(path)):
+                place = Path(path).expanduser()
+                if key == "data.path" and data and data.strict and is_dir(place) and not is_run(place):
                     open_source(data, path)  # a chain must not train before it finds a file that would be omitted
             except SourceError as error:
                 problems.append(error.problem)

@@ -28,7 +28,9 @@ def label_in(columns: Columns, name: str) -> str:
 
 
 def subset_digest(columns: Columns) -> int:
-    return text_digest(repr([columns.get(name) for name in (BENCHMARK_COLUMN, "task", *SUBSET_COLUMNS)]))
+    """Return a digest of a row's subset, or else of its task; 0 if it has neither."""
+    named = [columns[name] for name in (BENCHMARK_COLUMN, *SUBSET_COLUMNS) if name in columns] or columns.get("task")
+    return text_digest(repr(named)) if named else 0
 
 
 def dividing_column(

@@ -34,7 +34,7 @@ INDEX = np.dtype(
         ("has_images", "?"),
         ("columns", "<u8"),  # a digest of those that can make two problems of one prompt
         ("label", "<u8"),  # of its response or answer, or else of its columns
-        ("subset", "<u8"),
+        ("subset", "<u8"),  # likewise
     ]
 )
 COUNT_BYTES = 8  # the file ends with the number of rows
@@ -97,7 +97,7 @@ class PromptWriter:
         has_images = isinstance(row, rows.DialogueRow) and bool(rows.images_in(row.messages))
         positions = (*self._original_span, row_start, row_end, row_end)
         item = (*positions, num_tokens, token_ids is not None, digest, source, has_images)
-        self._index += np.array((*item, *_column_digests(row.columns), subset_digest(row.columns)), INDEX).tobytes()
+        self._index += np.array((*item, *_column_digests(row.columns)), INDEX).tobytes()
 
     def read(self, row_numbers: np.ndarray) -> Iterator[tuple[int, rows.TrainingRow, np.ndarray]]:
         """Yield each row number with its row and its tokens."""
@@ -126,15 +126,16 @@ class PromptWriter:
         return StoredPrompts(self._file.mapped())
 
 
-def _column_digests(columns: Mapping[str, Any]) -> tuple[int, int]:
-    """Return `columns` and `label` of INDEX. The columns of a row with responses describe those, not its problem."""
+def _column_digests(columns: Mapping[str, Any]) -> tuple[int, int, int]:
+    """Return the last three fields of INDEX. The columns of a row with responses describe those, not its problem."""
     original = rows.original_row(columns)
     reply = next((value for value in columns.values() if isinstance(value, Reply)), None)
-    kept = {name: value for name, value in columns.items() if value is not None}
-    digest = rows.text_digest(repr(sorted(without_paths(kept).items())))
-    is_comparison = any(find_column(original, field) for field in ("chosen", "responses"))
-    has_responses = is_comparison or is_sample(columns) or (reply is not None and "answer" not in original)
-    return 0 if has_responses else digest, digest if reply is None else rows.text_digest(reply)
+    kept = {name: value for name, value in columns.items() if value is not None and value is not reply}
+    others = rows.text_digest(repr(sorted(without_paths(kept).items())))
+    response_columns = {find_column(original, field) for field in ("response", "chosen", "responses")} - {None}
+    has_responses = response_columns != {"answer"} and bool(response_columns or reply is not None)
+    problem = 0 if has_responses or is_sample(columns) else rows.text_digest(repr((others, reply)))
+    return problem, others if reply is None else rows.text_digest(reply), subset_digest(columns) or others
 
 
 class _RowReader:

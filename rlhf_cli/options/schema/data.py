@@ -158,7 +158,7 @@ class TemplatedSourceConfig(SourceConfig):
 @dataclass
 class LearningSourceConfig(TemplatedSourceConfig):
     validation_split_percentage: float = opt(
-        0.0, "percentage of the rows to hold out for evaluation, taken from the end", ge=0, lt=100
+        0.0, "percentage of the rows to hold out for evaluation, taken from the end unless sorted", ge=0, lt=100
     )
     hold_out_per_path: bool = opt(
         True, "hold out from each entry of a list in path, in whole prompts; false = from all together", before=False
@@ -286,8 +286,8 @@ class PromptDataConfig(PromptSourceConfig, LearningSourceConfig):
 
     validation_split_percentage: FloatOrAuto = opt(
         UnsetFloat(0.0),
-        "percentage of the rows to hold out for evaluation, taken from the end; auto = none, but a learned reward gets"
-        " data.num_held_out",
+        "percentage of the rows to hold out for evaluation, taken from the end unless sorted; auto = none, but a"
+        " learned reward gets data.num_held_out",
         ge=0,
         lt=100,
     )

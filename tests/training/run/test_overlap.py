@@ -154,7 +154,17 @@ def test_rl_keeps_the_last_label_of_a_sorted_file(column, prepare):
     assert sum(prompt.columns["id"] >= 450 for prompt in trained) >= 35
 
 
-@pytest.mark.parametrize("responses", [{"chosen": "a", "rejected": "b"}, {"response": "a"}], ids=str)
+def test_rl_keeps_the_last_group_of_a_file_that_is_sorted_by_another_column(prepare):
+    rows = [{"prompt": f"q{number}", "answer": f"a{number}", "topic": number // 50} for number in range(500)]
+    trained = prepare("rl", rows, validation_split_percentage=10).train
+    assert sum(prompt.columns["topic"] == 9 for prompt in trained) >= 35
+
+
+@pytest.mark.parametrize(
+    "responses",
+    [{"chosen": "a", "rejected": "b"}, {"response": "a"}, {"response": "a", "answer": "1", "reference": "1"}],
+    ids=str,
+)
 def test_an_id_does_not_make_responses_separate_problems(responses, prepare):
     rows = [{"id": number, "prompt": f"q{number // 12}", **responses} for number in range(720)]
     prepared = prepare("rl", rows, num_held_out=5)
