@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import read_object
-from rlhf_cli.common.presence import entries, exists, is_dir
+from rlhf_cli.common.presence import entries, exists
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.runs.comparison import Command, RunComparison, compare, require_resumable
@@ -313,8 +314,9 @@ def _if_matching[CommandT: Command](
 
 
 def _require_usable(run: StoredRun, resume: str) -> None:
-    if exists(run.path) and not is_dir(run.path):
-        raise refusal(f"{run.path} is a file")
+    with suppress(FileNotFoundError, NotADirectoryError):  # unlike `exists`, this raises for a name that is too long
+        if not stat.S_ISDIR(run.path.stat().st_mode):
+            raise refusal(f"{run.path} is a file")
     if not run.has_config:
         if foreign := sorted(path.name for path in entries(run.path, "[!.]*") if path.name not in HARMLESS):
             raise refusal(f"{run.path} is not empty ({', '.join(foreign[:3])} ...) and holds no run; use another one")
