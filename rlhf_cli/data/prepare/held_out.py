@@ -73,7 +73,7 @@ def last_units(keys: np.ndarray, units: np.ndarray, percentage: float) -> np.nda
         is_nearer = sizes[unit] <= 2 * (goal - num_taken)
         if is_nearer and num_taken + sizes[unit] < len(units):
             is_taken[unit] = True
-            num_taken += sizes[unit]
+            num_taken += int(sizes[unit])
     return np.isin(units, distinct[is_taken & (2 * num_taken >= goal)])
 
 
