@@ -20,9 +20,7 @@ PROPORTIONAL_HELP = (
 class RlMethodConfig(Options):
     """Options that PPO and RAFT share: iterations, the reference model and alarms."""
 
-    num_iterations: IntOrAuto = iterations_option(
-        100, "number of iterations; each generates a batch of responses and trains on it"
-    )
+    num_iterations: IntOrAuto = iterations_option(100, "number of batches to generate and train on")
     sharing: Literal["separate", "hydra"] = opt(
         "separate",
         "separate: each model has its own weights; hydra: the policy, reward models and PPO's critic are LoRA"
