@@ -20,7 +20,7 @@ import pytest
 from rlhf_cli import api, cli
 from rlhf_cli.commands import status
 from rlhf_cli.commands.chain.check import check_chain
-from rlhf_cli.common import files
+from rlhf_cli.common import files, presence
 from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.common.messages import tell
 from rlhf_cli.config.compose import compose_stage
@@ -288,7 +288,7 @@ def test_other_nodes_join_whenever_the_first_takes_the_directory(rlhf, monkeypat
 
         def looking(look):
             def call(path, *args, **kwargs):
-                if waiting and not started and path.is_relative_to("runs/sft"):
+                if waiting and not started and Path(path).is_relative_to("runs/sft"):
                     looks.append(path)
                     if len(looks) > turn:
                         run_first()
@@ -299,6 +299,7 @@ def test_other_nodes_join_whenever_the_first_takes_the_directory(rlhf, monkeypat
         with monkeypatch.context() as patch:
             for name in ("stat", "is_file", "glob", "read_text"):
                 patch.setattr(Path, name, looking(getattr(Path, name)))
+            patch.setattr(presence, "_mode", looking(presence._mode))
             job.run_composed(second)
         run_first()
         return len(looks) > turn
