@@ -1,7 +1,7 @@
 """fp32 matrix products through oneDNN, for CPUs on which torch's own choice is slower.
 
 torch multiplies fp32 with MKL. On AMD, that does not use AVX-512, is slow for a weight as large as an output head, and
-gains nothing from a second thread on the few rows of a decoding step. scripts/benchmarks/cpu_products.py compares them.
+gains nothing from a second thread on the few rows of a decoding step.
 """
 
 from __future__ import annotations

@@ -26,7 +26,8 @@ MIN_WIDTH = 800  # narrower models get the rates of this hidden size in short ru
 RL_RATE = (3e-5, 576)
 # Of PPO and GRPO at REFERENCE_WIDTH, as in DeepSeekMath (arXiv 2402.03300) and Tulu 2.5 (arXiv 2406.09279).
 LARGE_POLICY_RATE = 1e-6
-PPO_LORA_RATE = (5.4e-4, 768)  # measured on distilgpt2 (scripts/benchmarks/README.md)
+# Three times GRPO's. On distilgpt2, PPO gained more at this rate, while GRPO ended in reward hacking.
+PPO_LORA_RATE = (5.4e-4, 768)
 # At REFERENCE_WIDTH. Between OpenRLHF's 2e-6 for rejection sampling of Llama 3 8B and LMFlow's 2e-5 for LLaMA-7B.
 RAFT_RATE = 5e-6
 # Responses per iteration of PPO and GRPO for a large model. The first is that of DeepSeekMath 7B (arXiv 2402.03300) and

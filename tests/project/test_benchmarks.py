@@ -78,49 +78,6 @@ def benchmark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forked_rank: None
     return benchmark
 
 
-def test_label_efficiency(tmp_path):
-    write_chat_model(tmp_path / "model", chat_bpe())
-    pairs = [{"prompt": f"Q{i}", "chosen": f"I do like {i} yes", "rejected": f"I do like {i} no"} for i in range(24)]
-    (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
-    words = [str(BENCHMARKS / "label_efficiency.py"), "pairs.jsonl", "--model", "model", "--cache", "states.pt"]
-    table = rows(printed([*words, "--labels", "16", "--seeds", "1"], {}, tmp_path))
-    assert len(table) == 8
-    assert float(table[0]["accuracy"].split()[0]) > 0.9
-    with pytest.raises(AssertionError, match="more than the 18 pairs"):
-        printed([*words, "--labels", "19"], {}, tmp_path)
-
-
-@pytest.mark.slow
-def test_recomputation(tmp_path):
-    write_chat_model(tmp_path / "model", chat_bpe())
-    words = [
-        str(BENCHMARKS / "recomputation.py"),
-        "--model",
-        "model",
-        "--length",
-        "8",
-        "--fraction",
-        "1",
-        "--runs",
-        "1",
-    ]
-    shown = subprocess.run([sys.executable, *words, "--rows", "1", "16"], capture_output=True, text=True, check=True)
-    fixed, by_pass = rows(shown.stdout)
-    assert (fixed["recomputed"], by_pass["recomputed"]) == ("100%", "94%")
-    assert fixed["gradient norm"] == by_pass["gradient norm"]
-
-
-def test_label_curve(tmp_path):
-    write_chat_model(tmp_path / "model", chat_bpe())
-    rankings = [{"prompt": f"Q{i}", "responses": ["yes", "no"], "scores": [3, 1]} for i in range(16)]
-    (tmp_path / "ranked.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rankings))
-    words = [str(BENCHMARKS / "label_curve.py"), "ranked.jsonl", "ranked.jsonl", "--out", "runs", "--labels", "16"]
-    with mock.patch("harness.compare.run", run):
-        table = rows(printed([*words, "--seeds", "1", "model.path=model", "train.max_steps=1"], {}, tmp_path))
-    assert [(row["accuracy"][:5], row["gain in gold, best of 2"][:5]) for row in table] == [("1.000", "1.000")] * 2
-    assert (tmp_path / "runs/labels.png").read_bytes().startswith(b"\x89PNG")
-
-
 def test_training(benchmark: Any) -> None:
     """sft.py and dpo.py are the same program."""
     ours, plain = benchmark("rm", *TRAINING)
@@ -319,15 +276,3 @@ def test_programs_that_differ_make_the_comparison_void() -> None:
     assert disagreements({"ours": first(1.06), "trl": first(0.5)}, 64) == []
     (doubt,) = disagreements({"ours": first(1.07), "trl": first(0.5)}, 64)
     assert doubt.endswith("standard errors of 0.1414")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("part", "num_rows"), [("raft", 1), ("ppo", 1), ("grpo", 2), ("parsing", 1)])
-@pytest.mark.exhaustive_cases("raft*", "grpo*", "parsing*")
-def test_host_time(benchmark, tmp_path, part, num_rows):
-    write_chat_model(tmp_path / "model", chat_bpe())
-    (tmp_path / "text.txt").write_text("".join(f"I do like the number {i}.\n" for i in range(500)))
-    table = benchmark(
-        "host_time", "text.txt", "--tokenizer", "model", "--scale", "0.03", "--ranks", "8", "--only", part
-    )
-    assert [part in row["work"].lower() for row in table] == [True] * num_rows

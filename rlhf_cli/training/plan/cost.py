@@ -39,7 +39,7 @@ ATTENTION_BACKWARD = 2.5  # times the forward pass
 FUSED_SAMPLING = 24
 PLAIN_SAMPLING = 204
 VLLM_SAMPLING = 56
-# Host seconds in an iteration of each 8B recipe on 8 ranks, from scripts/benchmarks/host_time.py on a 2 GHz Xeon.
+# Host seconds in an iteration of each 8B recipe on 8 ranks, measured on a 2 GHz Xeon with replayed responses.
 HOST_PPO = 2.3  # 1,024 responses of 430 tokens
 HOST_RAFT = 9.0  # 8,192 such responses
 HOST_GRPO = 3.8  # 1,024 responses of 4,100 tokens

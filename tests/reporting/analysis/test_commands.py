@@ -1,4 +1,4 @@
-"""The stored responses and findings of real runs. scripts/benchmarks/findings.py plants more bonuses."""
+"""The stored responses and findings of real runs."""
 
 import json
 from statistics import fmean, stdev

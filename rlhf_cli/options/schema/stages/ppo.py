@@ -68,6 +68,7 @@ class PpoMethodConfig(RlMethodConfig):
         " update; a token is at most this many iterations old; 0 = on-policy",
         ge=0,
     )
+    # One epoch in four mini-batches gained more than four epochs over one batch, in a similar time.
     ppo_epochs: int = opt(1, "training epochs over the responses of an iteration", ge=1)
     num_mini_batches: int = opt(4, "optimizer steps per epoch", ge=1)
     shuffle: Literal["groups", "responses"] = opt(

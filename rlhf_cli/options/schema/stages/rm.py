@@ -33,6 +33,7 @@ class ComparisonConfig(Options):
         " is 0; early stopping always keeps the best",
         before="last",
     )
+    # On by default, since it raised the accuracy on the human-labelled ETHICS pairs.
     calibrate: bool = opt(
         True,
         "where the best step is kept: fit one factor for the scores at each evaluation, so that an overconfident step"

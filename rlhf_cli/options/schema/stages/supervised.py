@@ -19,6 +19,8 @@ STRENGTH_HELP = "strength of the KL constraint; smaller values let the policy mo
 class Tuning(NamedTuple):
     """The usual learning rates and epochs of a loss, from which options/defaults.py derives unset options.
 
+    Small datasets get more epochs and a higher rate. With these, SFT taught a style from 20 rows, which DPO did not.
+
     Attributes:
         long_rate: The peak learning rate of a long run of a 7B model.
         short_rate: The same for a short run. It always grows as the model gets narrower.
@@ -35,7 +37,7 @@ class Tuning(NamedTuple):
 
 
 SFT_TUNING = Tuning(long_rate=2e-5, short_rate=2e-5)  # Llama 2, arXiv 2307.09288
-# The long rate is Zephyr's (Tunstall et al., arXiv 2310.16944); for the short one see scripts/benchmarks/small_data.py.
+# The long rate is Zephyr's (Tunstall et al., arXiv 2310.16944). The short one was chosen in trials on few pairs.
 IMPLICIT_REWARD_TUNING = Tuning(long_rate=5e-7, short_rate=4e-6, scales_long_rate=True)
 
 
