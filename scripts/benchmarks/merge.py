@@ -24,7 +24,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from harness.compare import add_numbers, environment, finish, imports_mib, markdown, rlhf, run_script, work_directory
+from harness.compare import add_numbers, environment, finish, markdown, rlhf, run, run_script, work_directory
 
 FOLDERS = {"rlhf merge-lora": "ours/model", "merge_and_unload": "peft"}
 Runs = list[tuple[float, float]]  # (seconds, peak MiB above imports) of each
@@ -43,7 +43,7 @@ def main() -> int:
             f" {sum(files) / 1e9:.2f} GB in {options.dtype}, {len(files)} files; rank {options.rank};"
             f" {options.threads} threads, {os.cpu_count()} cores\n"
         )
-        imports = imports_mib("rlhf_cli.stages.merge_lora", env, work, measure="private_mib")
+        imports = imports_mib(env, work)
         found: dict[str, Runs] = {name: [] for name in FOLDERS}
         for number in range(options.runs):
             print(f"run {number + 1}", file=sys.stderr, flush=True)
@@ -68,6 +68,14 @@ def parse() -> argparse.Namespace:
     if options.runs < 1:
         parser.error(f"--runs: {options.runs}; allowed: 1 or more")
     return options
+
+
+def imports_mib(env: dict[str, str], work: Path) -> float:
+    """Memory of a rank that has imported the stage and done nothing."""
+    # The model's module would be imported later, by the work itself.
+    modules = "rlhf_cli.launch.worker, transformers.models.llama.modeling_llama, rlhf_cli.stages.merge_lora"
+    program = f"import harness.probe, {modules}; print(harness.probe.private_mib())"
+    return float(run([sys.executable, "-c", program], env, work).split()[-1])
 
 
 def run_ours(options: argparse.Namespace, env: dict[str, str], work: Path, imports: float) -> tuple[float, float]:

@@ -13,24 +13,25 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from statistics import mean, median
 from typing import Any
 from unittest import mock
 
 import pytest
+import torch
+import torch.nn.functional as F
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.cli import main
 from tests.support import ROOT
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.image_families import write_image_model
 from tests.support.ranks import fork_context
+from tests.support.stage_cases import write_rows
 from tests.support.stand_in_vllm import write_python
 from tests.support.tiny_models import tiny_tokenizer, write_chat_model
 
 BENCHMARKS = ROOT / "scripts" / "benchmarks"
 TINY = ("--hidden", "32", "--layers", "2", "--vocab", "100", "--threads", "1", "--runs", "1")
-TRAINING = (*TINY, "--heads", "2", "--steps", "2", "--skip", "1", "--global-batch", "4", "--micro-batch", "2",
-            "--max-length", "32", "--variants", "ours,plain", "--no-scaling")  # fmt: skip
 
 
 def printed(words: list[str], env: Mapping[str, str], folder: Path) -> str:
@@ -51,7 +52,7 @@ def run(argv: Sequence[str | Path], env: Mapping[str, str], work: Path) -> str:
     """As that of the benchmarks, without the seconds that each new Python takes to import everything."""
     words = [str(word) for word in argv[1:]]
     if words[:2] == ["-m", "rlhf_cli"]:
-        with mock.patch.dict(os.environ, env):
+        with mock.patch.dict(os.environ, env), contextlib.chdir(work):
             assert main(words[2:]) == 0
         return ""
     with ProcessPoolExecutor(1, fork_context()) as process:
@@ -78,47 +79,58 @@ def benchmark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forked_rank: None
     return benchmark
 
 
-def test_training(benchmark: Any) -> None:
-    """sft.py and dpo.py are the same program."""
-    ours, plain = benchmark("rm", *TRAINING)
-    assert (ours["program"], plain["program"]) == ("ours", "plain")
-    assert ours["first losses"].split(", ")[0] == plain["first losses"].split(", ")[0]
-
-
-@pytest.mark.slow
-def test_one_gpu(benchmark):
-    words = ("--size", "tiny", "--shorten", "64", "--threads", "1", "--variants", "ours", "--only", "sft", "grpo")
-    sft, grpo = benchmark("one_gpu", *words)
-    assert float(sft["first losses"].split(", ")[0]) == pytest.approx(math.log(8192) + 0.5, abs=0.3)  # unit variance
-    assert grpo["workload"].startswith("GRPO")
-    assert float(grpo["tokens/s"].split()[0].replace(",", "")) > 0
-
-
-def test_ppo(benchmark: Any) -> None:
-    (ours,) = benchmark("ppo", "--quick", "--ragged", "--variants", "ours", "--threads", "1")
-    assert float(ours["KL"]) == 0
-    assert 0 < float(ours["length"]) < 12
-
-
-def write_hh_inputs(tmp_path):
-    """A model and HH-RLHF pairs. Returns the options that name them."""
-    write_chat_model(tmp_path / "chat", chat_bpe())
+def beside_trl(benchmark, *workloads, job, variants=("ours",)):
+    """The table of these workloads, with a tiny chat model and data. `job` has further changes."""
+    write_chat_model(Path("chat"), chat_bpe())
     prompts = [f"\n\nHuman: {number}{' and' * (number % 5)}?\n\nAssistant:" for number in range(30)]
-    pairs = [{"chosen": f"{prompt} yes", "rejected": f"{prompt} no"} for prompt in prompts]
-    (tmp_path / "hh.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
-    return "--model", "chat", "--data", "hh.jsonl", "--response", "4", "--runs", "1", "--threads", "1"
+    write_rows(Path("hh.jsonl"), [{"chosen": f"{prompt} yes", "rejected": f"{prompt} no"} for prompt in prompts])
+    write_rows(Path("gsm8k.jsonl"), [{"question": f"{number} " * 120} for number in range(4)])
+    inputs = ("--hh", "hh.jsonl", "--gsm8k", "gsm8k.jsonl", "--set", "threads=1", "steps=2", *job.split())
+    return benchmark("beside_trl", *inputs, "--only", *workloads, "--variants", *variants)
+
+
+def test_a_peer_reads_the_rows_of_our_first_step_first(benchmark):
+    (ours,) = beside_trl(benchmark, "sft", job="model=chat global_batch=4")
+    tokenizer = AutoTokenizer.from_pretrained("sft/model")
+    model = AutoModelForCausalLM.from_pretrained("sft/model")
+    texts = [json.loads(line)["text"] for line in Path("sft/in_order.jsonl").read_text().splitlines()]
+    sequences = [torch.tensor(tokenizer(text + tokenizer.eos_token).input_ids) for text in texts[:4]]
+    losses = [F.cross_entropy(model(ids[None]).logits[0, :-1], ids[1:], reduction="none") for ids in sequences]
+    assert float(ours["first losses"].split(", ")[0]) == pytest.approx(torch.cat(losses).mean().item(), abs=1e-4)
 
 
 @pytest.mark.exhaustive
-def test_ppo_of_a_pretrained_model(benchmark, tmp_path):
-    (ours,) = benchmark("ppo", *write_hh_inputs(tmp_path), "--variants", "ours")
-    assert float(ours["KL"]) == 0
+def test_the_other_supervised_workloads(benchmark):
+    table = beside_trl(benchmark, "packed", "rm", "dpo", job="model=chat global_batch=4 max_length=64")
+    assert [row["speed"].split()[1] for row in table] == ["tokens/s"] * 3
+    assert float(table[2]["first losses"].split(", ")[0]) == pytest.approx(math.log(2), abs=1e-4)
 
 
-def test_raft(benchmark, tmp_path):
-    ours, plain = benchmark("raft", *write_hh_inputs(tmp_path))
-    assert float(ours["length"]) == pytest.approx(float(plain["length"]), abs=0.5)
-    assert float(ours["first loss"]) == pytest.approx(float(plain["first loss"]), rel=0.3)
+@pytest.mark.exhaustive
+def test_one_gpu(benchmark):
+    job = ("--set", "size=tiny", "shorten=64", "threads=1")
+    sft, grpo = benchmark("beside_trl", "--gpu", *job, "--variants", "ours", "--only", "sft", "grpo")
+    assert float(sft["first losses"].split(", ")[0]) == pytest.approx(math.log(8192) + 0.5, abs=0.3)  # unit variance
+    assert grpo["workload"].startswith("GRPO")
+    assert float(grpo["speed"].removesuffix(" tokens/s").replace(",", "")) > 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("workload", "job"), [("ppo-ragged", "hidden=32 layers=2 vocab=600 batch=16 epochs=1"), ("ppo", "model=chat")]
+)
+def test_ppo(benchmark, workload, job):
+    """The script fails unless the first KL is 0."""
+    (ours,) = beside_trl(benchmark, workload, job=f"response=12 {job}")
+    assert 0 < float(ours["response tokens"]) <= (11 if workload == "ppo-ragged" else 12)
+
+
+@pytest.mark.exhaustive
+def test_raft(benchmark):
+    ours, plain = beside_trl(benchmark, "raft", job="model=chat response=4", variants=("ours", "plain"))
+    assert float(ours["response tokens"]) == pytest.approx(float(plain["response tokens"]), abs=0.5)
+    first, _ = json.loads(Path("raft/result.json").read_text())["metrics"]
+    assert float(ours["first losses"].split(", ")[0]) == pytest.approx(first["loss"], rel=0.3)
 
 
 @pytest.mark.parametrize(("stage", "max_seconds"), [("ppo", 10), ("raft", 12)])
@@ -140,63 +152,42 @@ def test_an_8b_iteration_computes_little_more_than_it_needs(stage, max_seconds):
     assert iteration.seconds <= max_seconds
 
 
-def write_grpo_inputs(tmp_path: Path, num_questions: int = 2) -> tuple[str, ...]:
-    """A chat model and questions. Returns the options that name them."""
-    write_chat_model(tmp_path / "chat", chat_bpe())
-    questions = [{"question": f"{number} " * 120, "answer": "1"} for number in range(num_questions)]
-    (tmp_path / "gsm8k.jsonl").write_text("".join(json.dumps(row) + "\n" for row in questions))
-    return "--model", "chat", "--data", "gsm8k.jsonl"
-
-
-def test_grpo(benchmark: Any, tmp_path: Path) -> None:
-    words = (*write_grpo_inputs(tmp_path), "--response", "4", "--full-length", "--steps", "2")
+def test_grpo(benchmark):
     with subprocess.Popen(["true"]):  # a zombie until the end of the block
-        (ours,) = benchmark("grpo", *words, "--variants", "ours")
+        (ours,) = beside_trl(benchmark, "grpo-long", job="model=chat response=4")
     assert float(ours["response tokens"]) == 4
 
 
-def test_image_grpo(benchmark: Any, tmp_path: Path) -> None:
+@pytest.mark.exhaustive
+def test_image_grpo(benchmark, tmp_path):
     model = write_image_model(tmp_path / "model")
-    with mock.patch("_shapes.PIXELS_PER_TOKEN", 8):
-        words = ("--model", str(model), "--side", "16", "--response", "4", "--steps", "2", "--variants", "ours")
-        (ours,) = benchmark("image_grpo", *words)
+    (ours,) = beside_trl(benchmark, "grpo-images", job=f"model={model} side=16 pixels_per_token=8 response=4")
     assert float(ours["response tokens"]) == 4
 
 
-def test_distill(benchmark: Any, tmp_path: Path) -> None:
-    words = write_grpo_inputs(tmp_path, num_questions=4)
-    teacher = words[words.index("--model") + 1]
-    (ours,) = benchmark(
-        "distill",
-        *words,
-        "--teacher",
-        teacher,
-        "--prompts",
-        "2",
-        "--micro-batch",
-        "2",
-        "--response",
-        "4",
-        "--steps",
-        "2",
-        "--variants",
-        "ours",
-    )
+@pytest.mark.exhaustive
+def test_distill(benchmark):
+    (ours,) = beside_trl(benchmark, "distill", job="model=chat teacher=chat prompts=2 micro_batch=2 response=4")
     assert 1 <= float(ours["response tokens"]) <= 4
 
 
-def test_grpo_with_heavy_tailed_lengths(benchmark: Any, tmp_path: Path) -> None:
-    from harness.grpo_lengths import forced_lengths
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--only sft-full", "--only: no sft-full"),
+        ("--gpu --only rm --variants trl-flat", "--variants: no trl-flat"),
+        ("--gpu --set epochs=2", "--set: no epochs"),
+        ("--gpu --set steps=2", "steps=2 of sft"),
+        ("--only grpo --hh hh.jsonl", "--gsm8k: the workload grpo"),
+    ],
+)
+def test_bad_options_are_rejected(benchmark, capsys, words, message):
+    with pytest.raises(AssertionError):
+        benchmark("beside_trl", *words.split())
+    assert message in capsys.readouterr().err
 
-    lengths = forced_lengths(0, 16, 64)
-    assert max(lengths) == 64 >= 6 * median(lengths)
-    (ours,) = benchmark("grpo", *write_grpo_inputs(tmp_path), "--heavy-tail", "--variants", "ours")
-    assert ours["response tokens"] == f"{mean(lengths):.1f}"
-    generated, _, steps, *_ = ours["generated tokens"].split()
-    assert float(generated) == pytest.approx(mean(lengths), rel=0.05), "as many as are trained"
-    assert float(steps) < 64 / 2
 
-
+@pytest.mark.exhaustive
 def test_merge(benchmark: Any) -> None:
     ours, peft = benchmark("merge", *TINY, "--hidden", "64", "--rank", "2", "--dtype", "fp32")
     assert (ours["weights off fp32's"], peft["weights off fp32's"]) == ("0.00%", "0.00%")
@@ -217,38 +208,44 @@ def test_a_program_that_fails_ends_the_benchmark_with_its_last_words(tmp_path: P
         run([sys.executable, "-S", "-c", "raise SystemExit('no room')"], os.environ, tmp_path)
 
 
-def test_speed_and_memory_by_hand() -> None:
-    from harness.compare import memory_mib, speeds, spread
-    from harness.probe import Probe
-
-    # Step ends at 10, 30, 31, 33 s. Without two steps: 40 + 60 tokens between 30 and 33 s.
-    runs = [
-        Probe(100.0, peak, times=[10.0, 30.0, 31.0, 33.0], tokens=[1000, 1000, 40, last])
-        for peak, last in ((150.0, 60), (250.0, 260), (300.0, 110))
-    ]
-    assert speeds(runs, 2) == [100 / 3, 100, 50]
-    assert spread([100 / 3, 100, 50]) == "133%"  # (100 - 33.3) / 50
-    assert memory_mib(runs) == 150
-
-
 @pytest.mark.parametrize(
-    ("name", "reference_seconds", "speed"), [("packed", 0, "4.00"), ("dpo", 6, "2.00"), ("ppo", 0, "2.00")]
+    ("job", "reference_seconds", "ratio", "speed"),
+    [
+        ({"stage": "sft"}, 0, "4.00", "10 tokens/s"),
+        ({"stage": "dpo"}, 6, "2.00", "5 tokens/s"),
+        ({"stage": "ppo"}, 0, "2.00", "2.0 s per iteration"),
+        ({"stage": "grpo", "iteration_tokens": 100}, 0, "2.00", "50 tokens/s"),
+    ],
 )
-def test_the_ratios_beside_trl(name, reference_seconds, speed):
+def test_the_ratios_beside_trl(job, reference_seconds, ratio, speed):
     """Our two timed steps take 4 seconds instead of 8, with twice the tokens and two thirds of the reference pass."""
-    from beside_trl import WORKLOADS, table_row
+    from beside_trl import table_rows
     from harness.probe import Probe
 
-    ours = Probe(
-        imports_mib=100, peak_mib=300, times=[50, 52, 54], tokens=[20] * 3, reference_seconds=reference_seconds
-    )
-    theirs = Probe(imports_mib=50, peak_mib=400, times=[10, 14, 18], tokens=[10] * 3)
-    workload = WORKLOADS[name]
+    ours = Probe(peak_mib=300, times=[50, 52, 54], tokens=[20] * 3, reference_seconds=reference_seconds)
     slower = Probe(peak_mib=200, times=[10, 15, 20], tokens=[10] * 3)
-    runs = {variant: [slower] for variant in workload.variants}
-    row = table_row(workload, runs | {workload.variants[0]: [ours], workload.variants[-1]: [theirs]})
-    assert (row["speed ÷ TRL"], row["memory ÷ TRL"]) == (speed, "0.75")
-    assert row["TRL's fastest variant"] == workload.variants[-1]
+    faster = [
+        Probe(peak_mib=peak, times=[10, 14, end], tokens=[10] * 3) for peak, end in ((900, 14), (400, 18), (0, 26))
+    ]
+    row, _, base = table_rows("title", job | {"skip": 1}, {"ours": [ours], "slower": [slower], "faster": faster})
+    assert (row["speed ÷ peer"], row["memory ÷ peer"], row["speed"]) == (ratio, "0.75", speed)
+    assert base["spread"] == "150%"  # (1/4 - 1/16) / (1/8)
+
+
+def test_only_the_fastest_variant_runs_again(benchmark):
+    from harness.probe import Probe
+
+    def run_peer(name, job, *_):
+        return Probe(peak_mib=1, cpu_times=[0, 2 if job.get("continuous") else 4])
+
+    write_rows(Path("gsm8k.jsonl"), [{"question": "1 " * 120}] * 2)
+    words = "--only grpo --gsm8k gsm8k.jsonl --set model=. --runs 3 --json runs.json"
+    ours = mock.Mock(return_value=Probe(peak_mib=1, cpu_times=[0, 1]))
+    with mock.patch.multiple("harness.compare", run_ours=ours, run_peer=run_peer, python_with=mock.Mock()):
+        table = benchmark("beside_trl", *words.split())
+    assert [row["speed ÷ peer"] for row in table] == ["2.00", "0.50", "1.00"]
+    runs = json.loads(Path("runs.json").read_text())["grpo"]
+    assert {name: len(probes) for name, probes in runs.items()} == {"ours": 3, "trl": 1, "trl-continuous": 3}
 
 
 def test_a_peer_gets_the_allocator_setting_of_our_ranks(tmp_path):
@@ -268,7 +265,7 @@ def test_a_peer_gets_the_allocator_setting_of_our_ranks(tmp_path):
 
 
 def test_programs_that_differ_make_the_comparison_void() -> None:
-    from ppo import disagreements
+    from harness.workloads.reward_model import disagreements
 
     # The standard error of a difference of two means of 64 scores with std 0.8 is 0.8 · √2 / 8 = 0.1414; four of them
     # are 0.566.

@@ -11,15 +11,14 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from importlib import metadata
-from itertools import pairwise, product
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 
@@ -30,14 +29,38 @@ BENCHMARKS = HARNESS.parent
 ROOT = BENCHMARKS.parents[1]
 SHOWN_CHARACTERS = 4000
 POLL_SECONDS = 0.02
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TRL = "trl[peft]==1.21.0"
 TRL_WITH_PPO = "trl[peft]==1.12.0"  # 1.13 removed the PPO trainer
 # The values that `keep_freed_memory` in rlhf_cli/distributed/ranks.py sets for our ranks.
 ALLOCATOR = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(2**31 - 1))
 OLDEST_TUNED_GLIBC = (2, 35)  # older ones reject the first value, and the second alone does harm
+RUN = {"run_dir": "run", "resume": "never", "launch.num_processes": 1}
+STEP_METRICS = {"ppo": "objective/kl", "grpo": "objective/kl", "raft": "raft/reward_selected"}  # otherwise "loss"
 
-# name -> (program, what differs). program: ours, whose settings differ, or NAME of peers/NAME.py, whose job does.
-Variants = Mapping[str, tuple[str, dict[str, Any]]]
+Job = dict[str, Any]  # the settings of a workload, which a script of the harness gets as JSON
+Settings = dict[str, Any]  # the options of `rlhf STAGE`; those that are None or missing keep their defaults
+
+
+class Comparison(NamedTuple):
+    """A workload for rlhf and a peer.
+
+    Attributes:
+        prepare: Writes the inputs into a directory, completes the job, and returns rlhf's settings.
+        peer: NAME of peers/NAME.py.
+        variants: The changes to the job for each variant of the peer.
+        dataset: The option of beside_trl.py that names a file, which becomes the job's `dataset`.
+        packages: What pip installs for the peer, or None if it runs in our environment.
+    """
+
+    title: str
+    stage: str
+    prepare: Callable[[Job, Path], Settings]
+    job: Job
+    peer: str
+    variants: Mapping[str, Job]
+    dataset: str | None = None
+    packages: str | None = TRL
 
 
 # --- options
@@ -46,29 +69,6 @@ Variants = Mapping[str, tuple[str, dict[str, Any]]]
 def add_numbers(parser: Any, defaults: Mapping[str, int]) -> None:
     for name, default in defaults.items():
         parser.add_argument(f"--{name}", type=int, default=default, help=f"default {default}")
-
-
-def add_common(parser: argparse.ArgumentParser, variants: Variants, chosen: str, trl: str) -> None:
-    """chosen: the variants that run by default; trl: what pip installs."""
-    parser.add_argument("--variants", default=chosen, help=f"from {', '.join(variants)}; empty for none")
-    parser.add_argument("--trl-env", type=Path, help="virtual environment with TRL; made when it is not there")
-    parser.add_argument("--trl", default=trl, help=f"what pip installs there, e.g. trl==1.16.0; default {trl}")
-    parser.add_argument("--compile", action="store_true", help="run ours with model.compile=true")
-    parser.add_argument("--work", type=Path, help="keep model, data and run directories here")
-    parser.add_argument("--cpu-time", action="store_true", help="count CPU seconds, for a machine that is not idle")
-    parser.add_argument(
-        "--together", action="store_true", help="run ours at the same time as the others, under the same outside load"
-    )
-    parser.add_argument("--json", type=Path, help="write all figures to this file")
-
-
-def check(parser: argparse.ArgumentParser, options: argparse.Namespace, variants: Variants) -> None:
-    """Splits options.variants."""
-    options.variants = [name for name in options.variants.split(",") if name]
-    if unknown := [name for name in options.variants if name not in variants]:
-        parser.error(f"--variants: no {', '.join(unknown)}; allowed: {', '.join(variants)}")
-    if not 0 < options.skip < options.steps:
-        parser.error(f"--skip: {options.skip} of {options.steps} steps; allowed: 1 to {options.steps - 1}")
 
 
 # --- processes
@@ -92,6 +92,7 @@ def environment(threads: int, work: Path, gpu: bool = False) -> dict[str, str]:
         "TOKENIZERS_PARALLELISM": "false",
         "HF_HUB_OFFLINE": "1",
         "USE_HUB_KERNELS": "0",  # on a GPU, transformers would fail for want of the Hub
+        "TRL_EXPERIMENTAL_SILENCE": "1",
         "HF_HOME": str(work / "hf"),
         "RLHF_CACHE": str(work / "cache"),
         "PYTHONPATH": f"{ROOT}{os.pathsep}{BENCHMARKS}",
@@ -128,19 +129,6 @@ def rlhf(stage: str, settings: Mapping[str, Any], env: Mapping[str, str], work: 
     shutil.rmtree(work / settings["run_dir"], ignore_errors=True)
     words = [f"{key}={value}" for key, value in settings.items() if value is not None]
     run([sys.executable, "-m", "rlhf_cli", stage, "logging.progress=none", *words], env, work)
-
-
-def imports_mib(modules: str, env: Mapping[str, str], work: Path, measure: str = "high_water_mib") -> float:
-    """Memory of a rank that has imported these modules and done nothing."""
-    # The model's module would be imported later, by the work itself.
-    modules = f"harness.probe, rlhf_cli.launch.worker, transformers.models.llama.modeling_llama, {modules}"
-    program = f"import {modules}; print(harness.probe.{measure}())"
-    return float(run([sys.executable, "-c", program], env, work).split()[-1])
-
-
-def training_imports_mib(stage: str, env: Mapping[str, str], work: Path) -> float:
-    module = "ppo" if stage == "grpo" else stage
-    return imports_mib(f"rlhf_cli.stages.{module}, torch.utils.tensorboard, matplotlib.pyplot", env, work)
 
 
 def read_run(run_dir: Path, tag: str) -> Probe:
@@ -197,15 +185,10 @@ def cpu_times(run_dir: Path, tag: str) -> Iterator[list[float]]:
 
 
 def _own_cpu_seconds(process: psutil.Process) -> float:
-    """0 for a peer, and for a process that has ended: one that nobody reaps would otherwise hide every step."""
+    """0 for a process that has ended: one that nobody reaps would otherwise hide every step."""
     with suppress(psutil.NoSuchProcess):
-        return 0.0 if _is_peer(process) else sum(process.cpu_times()[:2])
+        return sum(process.cpu_times()[:2])
     return 0.0
-
-
-def _is_peer(process: psutil.Process) -> bool:
-    """Whether a process is one of the programs in peers/."""
-    return any(word.startswith(str(HARNESS / "peers")) for word in process.cmdline())
 
 
 def local_model(name: str) -> str:
@@ -217,61 +200,29 @@ def local_model(name: str) -> str:
     return snapshot_download(name, allow_patterns=["*.json", "*.txt", "*.jinja", "model*.safetensors"])
 
 
-def trl_python(options: argparse.Namespace, work: Path) -> Path:
-    """The interpreter of an environment with TRL and our torch and transformers, which is created if it is missing."""
-    home = (options.trl_env or work / "trl-env").expanduser().absolute()
+def python_with(packages: str, home: Path, work: Path) -> Path:
+    """The interpreter of an environment with these and our torch and transformers. It is created if it is missing."""
     python = home / "bin" / "python"
     if not python.is_file():
-        print(f"installing {options.trl} into {home}", file=sys.stderr, flush=True)
+        print(f"installing {packages} into {home}", file=sys.stderr, flush=True)
         run([sys.executable, "-m", "venv", home], os.environ, work)
         shared = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in ("torch", "transformers")]
-        run([python, "-m", "pip", "install", *options.trl.split(), *shared], os.environ, work)
+        run([python, "-m", "pip", "install", *packages.split(), *shared], os.environ, work)
     return python
 
 
-def compare(
-    options: argparse.Namespace, stage: str, variants: Variants, settings: dict[str, Any], job: dict[str, Any],
-    env: Mapping[str, str], work: Path, tag: str = "loss",
-) -> dict[str, list[Probe]]:  # fmt: skip
-    """The chosen variants in turn, options.runs times.
+def run_ours(stage: str, settings: Settings, env: Mapping[str, str], work: Path) -> Probe:
+    tag = STEP_METRICS.get(stage, "loss")
+    with cpu_times(work / settings["run_dir"], tag) as cpu_seconds:
+        rlhf(stage, settings, env, work)
+    probe = read_run(work / settings["run_dir"], tag)
+    probe.cpu_times = cpu_seconds
+    return probe
 
-    settings: of `rlhf STAGE`, for ours; job: of the scripts, for others. Both name files relative to `work`.
-    """
-    chosen = {name: variants[name] for name in options.variants}
-    python = trl_python(options, work) if any("trl" in program for program, _ in chosen.values()) else None
-    is_on_cpu = env.get("CUDA_VISIBLE_DEVICES") == ""
-    imports = training_imports_mib(stage, env, work) if is_on_cpu else 0.0
-    probes: dict[str, list[Probe]] = {name: [] for name in chosen}
 
-    def measure(names: Sequence[str]) -> None:
-        for number, name in product(range(options.runs), names):
-            program, changes = chosen[name]
-            print(f"run {number + 1}: {name}", file=sys.stderr, flush=True)
-            if program == "ours":
-                changes = changes | ({"model.compile": "true"} if options.compile else {})
-                shutil.rmtree(env["RLHF_CACHE"], ignore_errors=True)  # so that DPO's reference runs every time
-                with cpu_times(work / settings["run_dir"], tag) as cpu_seconds:
-                    rlhf(stage, settings | changes, env, work)
-                probe = read_run(work / settings["run_dir"], tag)
-                probe.cpu_times = cpu_seconds
-                probe.imports_mib = imports
-            else:
-                interpreter = python if "trl" in program else None
-                run_script(f"peers/{program}", job | changes, peer_environment(env), work, interpreter)
-                probe = Probe(**json.loads((work / job["result"]).read_text(encoding="utf-8")))
-            if options.cpu_time:
-                probe.times = probe.cpu_times
-            probes[name].append(probe)
-
-    if options.together:
-        ours = [name for name, (program, _) in chosen.items() if program == "ours"]
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(measure, [ours, [name for name in chosen if name not in ours]]))
-    else:
-        measure(list(chosen))
-    versions = {pair for found in probes.values() for pair in found[0].versions.items()}
-    print(f"\n{describe_cpu()}; {', '.join(f'{name} {version}' for name, version in sorted(versions))}\n")
-    return probes
+def run_peer(name: str, job: Job, env: Mapping[str, str], work: Path, python: Path | None) -> Probe:
+    run_script(f"peers/{name}", job, peer_environment(env), work, python)
+    return Probe(**json.loads((work / job["result"]).read_text(encoding="utf-8")))
 
 
 def gated_width(hidden: int) -> int:
@@ -282,25 +233,9 @@ def gated_width(hidden: int) -> int:
 # --- tables
 
 
-def seconds(probe: Probe, skip: int) -> float:
-    """Duration of the steps after the first `skip`."""
-    assert 0 < skip < len(probe.times), f"{len(probe.times)} steps leave none after {skip}"
-    return probe.times[-1] - probe.times[skip - 1]
-
-
-def speeds(probes: Sequence[Probe], skip: int, counted: str = "tokens") -> list[float]:
-    """Real tokens (or samples) per second of each run, after the first `skip` steps."""
-    return [sum(getattr(probe, counted)[skip:]) / seconds(probe, skip) for probe in probes]
-
-
 def spread(values: Sequence[float]) -> str:
     """(fastest - slowest) / median."""
     return f"{(max(values) - min(values)) / median(values):.0%}"
-
-
-def memory_mib(probes: Sequence[Probe]) -> float:
-    """Peak above imports."""
-    return median(probe.peak_mib - probe.imports_mib for probe in probes)
 
 
 def markdown(rows: Sequence[Mapping[str, str]]) -> str:
@@ -319,10 +254,6 @@ def describe_cpu() -> str:
     names = {"amx_tile": "AMX", "avx512f": "AVX-512", "avx2": "AVX2"}
     vectors = next((name for flag, name in names.items() if flag in facts["flags"].split()), "no AVX2")
     return f"{facts['model name']} (family {facts['cpu family']}, model {facts['model']}, {vectors}), {cores}"
-
-
-def describe_versions(versions: Mapping[str, str]) -> str:
-    return ", ".join(f"{name} {version}" for name, version in versions.items())
 
 
 def load() -> str:

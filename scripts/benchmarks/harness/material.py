@@ -18,7 +18,6 @@ from transformers import (
     AutoTokenizer,
     LlamaConfig,
     LlamaForCausalLM,
-    LlamaForSequenceClassification,
     PreTrainedTokenizerFast,
 )
 
@@ -33,37 +32,35 @@ Row = dict[str, str]
 
 
 def main(job: dict[str, Any]) -> None:
-    """Write model/ with its tokenizer, rows.jsonl, in_order.jsonl with the same rows as `rlhf` visits them, and
-    tokens.json, how many there are; for ppo also pairs.jsonl, on which a reward model can be made.
+    """Write model/ with its tokenizer, and the rows; for PPO also pairs.jsonl, on which a reward model can be made.
 
     For merge instead: base/ in several files, and adapter/ of all its linear layers.
     """
     if job["stage"] == "merge":
         write_adapter(job)
-        return
-    draw = np.random.default_rng(job["seed"])
-    if "pretrained" in job:
+    elif "pretrained" in job:
         write_pretrained(job)
-        return
-    rows = {"sft": documents, "rm": pairs, "dpo": pairs, "ppo": prompts}[job["stage"]](job, draw)
-    write_rows("rows", rows)
-    # The others read the rows one after the other, so that every program sees the same rows in the same step.
-    write_rows("in_order", [rows[i] for i in epoch_order(np.arange(len(rows)), job["seed"], 0)])
-    Path("tokens.json").write_text(str(sum(len(text.split()) + 1 for row in rows for text in sequences(row))))
-    if job["stage"] == "ppo":
-        write_reward_pairs(rows)
+    else:
+        write_random_policy(job)
+
+
+def write_random_policy(job: dict[str, Any]) -> None:
+    rows = prompts(job, np.random.default_rng(job["seed"]))
+    write_both_orders(rows, job["seed"])
+    write_reward_pairs(rows)
     tokenizer = word_tokenizer(job["vocab"])
     tokenizer.save_pretrained("model")
-    if not job["weights"]:
-        return
     torch.manual_seed(job["seed"])
-    config = llama_config(job["hidden"], job["layers"], job["heads"], job["vocab"], num_labels=1)
-    model = (LlamaForSequenceClassification if job["stage"] == "rm" else LlamaForCausalLM)(config)
-    if job["stage"] == "rm":
-        model.config.score_token = "rlhf"  # the other programs train at an appended EOS
-    if job.get("mean_share") is not None:
+    model = LlamaForCausalLM(llama_config(job["hidden"], job["layers"], job["heads"], job["vocab"], num_labels=1))
+    if job["mean_share"] is not None:
         make_ends_likely(model, job, tokenizer.eos_token_id)
     model.save_pretrained("model")
+
+
+def write_both_orders(rows: list[Row], seed: int) -> None:
+    """Write rows.jsonl for `rlhf`, and in_order.jsonl as it visits them, so that a peer's steps have the same rows."""
+    write_rows("rows", rows)
+    write_rows("in_order", [rows[i] for i in epoch_order(np.arange(len(rows)), seed, 0)])
 
 
 def write_reward_pairs(rows: list[Row]) -> None:
@@ -72,14 +69,14 @@ def write_reward_pairs(rows: list[Row]) -> None:
 
 
 def write_pretrained(job: dict[str, Any]) -> None:
-    """The same files for a real model, with the first HH-RLHF pairs, or for ppo prompts, that fit into max_length."""
+    """A real model, the first HH-RLHF pairs or for PPO prompts that fit into max_length, and their tokens.json."""
     tokenizer = AutoTokenizer.from_pretrained(job["pretrained"])
     if tokenizer.pad_token in (None, tokenizer.eos_token):  # or `rlhf` would add a token, and the models would differ
         tokenizer.pad_token = next(token for token in tokenizer.all_special_tokens if token != tokenizer.eos_token)
     tokenizer.save_pretrained("model")
     rows: list[Row] = []
     num_tokens = 0
-    for line in Path(job["pairs"]).read_text(encoding="utf-8").splitlines():
+    for line in Path(job["dataset"]).read_text(encoding="utf-8").splitlines():
         pair = json.loads(line)
         history, speaker, chosen = pair["chosen"].rpartition("\n\nAssistant:")
         other_history, _, rejected = pair["rejected"].rpartition(speaker)
@@ -98,18 +95,17 @@ def write_pretrained(job: dict[str, Any]) -> None:
             num_tokens += sum(lengths)
         if len(rows) == job["rows"]:
             break
-    write_rows("rows", rows)
-    write_rows("in_order", [rows[i] for i in epoch_order(np.arange(len(rows)), job["seed"], 0)])
+    write_both_orders(rows, job["seed"])
     Path("tokens.json").write_text(str(num_tokens))
     if job["stage"] == "ppo":
         if len(rows) < job["rows"]:
-            raise SystemExit(f"{job['pairs']} has {len(rows)} short enough prompts, but {job['rows']} are needed")
+            raise SystemExit(f"{job['dataset']} has {len(rows)} short enough prompts, but {job['rows']} are needed")
         write_reward_pairs(rows)
     torch.manual_seed(job["seed"])
     kind = AutoModelForSequenceClassification if job["stage"] == "rm" else AutoModelForCausalLM
     model = kind.from_pretrained(job["pretrained"], num_labels=1, pad_token_id=tokenizer.pad_token_id, dtype="float32")
     if job["stage"] == "rm":
-        model.config.score_token = "rlhf"  # as in `main`
+        model.config.score_token = "rlhf"  # the other programs train at an appended EOS
     model.save_pretrained("model")
 
 

@@ -1,4 +1,4 @@
-"""TRL's DistillationTrainer on the job of distill.py. Runs in an environment that need not have our package."""
+"""TRL's DistillationTrainer on a job of beside_trl.py. Runs in an environment that need not have our package."""
 
 from __future__ import annotations
 

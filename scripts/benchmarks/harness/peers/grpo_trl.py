@@ -1,9 +1,8 @@
-"""TRL's GRPOTrainer on the job of grpo.py or image_grpo.py. Runs in an environment that need not have our package."""
+"""TRL's GRPOTrainer on a job of beside_trl.py. Runs in an environment that need not have our package."""
 
 from __future__ import annotations
 
 import tempfile
-from itertools import count
 from typing import Any
 
 import peft
@@ -12,7 +11,6 @@ import transformers
 import trl
 from datasets import Image, List, load_dataset
 
-from harness.grpo_lengths import force_ends, forced_lengths
 from harness.grpo_reward import score
 from harness.probe import Probe, high_water_mib, job_from_argv
 
@@ -37,24 +35,6 @@ class Watch(transformers.TrainerCallback):
 
 def reward(prompts: list[Any], completions: list[list[dict[str, str]]], **_: Any) -> list[float]:
     return score(prompts, [completion[0]["content"] for completion in completions])
-
-
-def force_lengths(trainer: trl.GRPOTrainer, longest: int) -> None:
-    """Make each call of the model's `generate` sample the forced lengths of the next batch."""
-    generate = trainer.model.generate
-    batches = count()
-
-    def forced(input_ids: torch.Tensor, **options: Any) -> Any:
-        ends = input_ids.shape[1] + torch.tensor(forced_lengths(next(batches), len(input_ids), longest))
-
-        def process(tokens: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
-            is_end = torch.zeros(logits.shape[1], dtype=torch.bool)
-            is_end[trainer.eos_token_ids] = True
-            return force_ends(logits, is_end, tokens.shape[1] + 1 == ends)
-
-        return generate(input_ids=input_ids, logits_processor=transformers.LogitsProcessorList([process]), **options)
-
-    trainer.model.generate = forced
 
 
 def generation_settings(job: dict[str, Any], num_responses: int) -> dict[str, Any]:
@@ -130,8 +110,6 @@ def main(job: dict[str, Any]) -> None:
             trainer.model.model.vision_model.register_forward_hook(lambda *_: tower_calls.append(1))
             trainer.model.model.vision_model.requires_grad_(False)
             trainer.model.model.connector.requires_grad_(False)
-        if job["heavy_tail"]:
-            force_lengths(trainer, job["response"])
         trainer.train()
     assert tower_calls or not job.get("images"), "TRL did not read the images"
     probe.write(job["result"])
