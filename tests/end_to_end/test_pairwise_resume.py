@@ -1,10 +1,12 @@
 """For every pair of features, a run that is cut short and resumed equals the uninterrupted one bitwise.
 
 A feature joins with one line in FACTORS. RLHF_TEST_SEED selects other combinations that cover the same pairs.
+A few cases together have every single feature; the others are exhaustive.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from itertools import combinations, product
@@ -305,6 +307,36 @@ def is_branch(case):
     return case["lag"] == "lag" or (case["stage"] in ("ppo", "grpo") and case["loss"] == "simpo_jsd")
 
 
+def stage_options(choice, stage):
+    return [option for stages, options in choice.in_stages.items() if stage in stages for option in options]
+
+
+def features_of(case):
+    """Its choices, the options that they have only in its stage, and what it does besides."""
+    options = [
+        option for factor, name in case.items() for option in stage_options(FACTORS[factor][name], case["stage"])
+    ]
+    by_loop = [(case["stage"] in RL, factor, case[factor]) for factor in ("signal", "place")]
+    return {*case.items(), *options, *by_loop, ("branch", is_branch(case)), ("peak", has_peak(case))}
+
+
+def with_every_feature(cases):
+    """Take the case with the most new features for its time, until no feature is missing."""
+    missing = set().union(*map(features_of, cases))
+    chosen = []
+
+    def gain(case):
+        return len(features_of(case) & missing) / math.prod(SLOW.get(item, 1) for item in case.items())
+
+    while missing:
+        chosen.append(max(cases, key=gain))
+        missing -= features_of(chosen[-1])
+    return chosen
+
+
+IN_CI = with_every_feature(CASES)
+
+
 def options_of(case, root, judge, folder):
     """Write the inputs of a case, and return its command line."""
     teacher = {"model": "tied" if case["model"] == "untied" else "untied", "evaluation": "no_eval"}  # no variant
@@ -328,7 +360,7 @@ def options_of(case, root, judge, folder):
     for factor, name in case.items():
         choice = FACTORS[factor][name]
         options += choice.options
-        options += [option for stages, more in choice.in_stages.items() if case["stage"] in stages for option in more]
+        options += stage_options(choice, case["stage"])
     latest = {option.partition("=")[0]: option for option in options}
     if case["reward"] == "no_reward":  # then RAFT has no best policy
         latest.pop("raft.result", None)
@@ -341,7 +373,11 @@ def options_of(case, root, judge, folder):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-@pytest.mark.parametrize("case", CASES, ids=lambda case: "-".join(case.values()))
+@pytest.mark.parametrize(
+    "case",
+    [*IN_CI, *(pytest.param(case, marks=pytest.mark.exhaustive) for case in CASES if case not in IN_CI)],
+    ids=lambda case: "-".join(case.values()),
+)
 def test_a_resumed_run_equals_the_uninterrupted_one(case, root, judge, run_on_ranks, tmp_path):
     if case["reward"] == "code" and (reason := why_no_sandbox()):
         pytest.skip(reason)
