@@ -1,5 +1,7 @@
-"""The commands of `rlhf quickstart`, and scripts/quickstart_table.py. test_wheel.py runs both for real."""
+"""The commands of `rlhf quickstart`, and scripts/quickstart_table.py. test_wheel.py runs both from a wheel."""
 
+import json
+import re
 import runpy
 import shlex
 from pathlib import Path
@@ -7,10 +9,14 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli import cli
+from rlhf_cli.commands.report.runs import read_runs
+from rlhf_cli.commands.report.settings import differences
 from rlhf_cli.common.bundled import or_bundled, quickstart_dir
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import Outcome
+from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
+from tests.support.short_quickstart import RUN_NAMES, SHORTENED
 
 TABLE_SCRIPT = ROOT / "scripts" / "quickstart_table.py"
 
@@ -27,6 +33,23 @@ def started(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("rlhf_cli.launch.job.run", run)
     return calls
+
+
+@pytest.mark.slow
+def test_a_shortened_quickstart_ends_with_comparable_policies(quick_rank, tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    for name, value in SHORTENED.items():
+        monkeypatch.setenv(name, value)
+    assert cli.main(["quickstart", "logging.tensorboard=false"]) == 0
+    runs = tmp_path / "runs" / "quickstart"
+    shown = "".join(capfd.readouterr())
+    shown += "".join(log.read_text() for log in runs.glob("*/logs/rank_0.log"))
+    assert not re.findall(r"warning: .*(?:evaluation rows|data/quickstart).*", shown)
+    assert [read_manifest(runs / name)["status"] for name in RUN_NAMES] == ["complete"] * len(RUN_NAMES)
+    evaluation = json.loads((runs / "evaluation" / "evaluation.json").read_text())
+    assert [Path(policy).name for policy in evaluation["policies"]] == ["sft", "ppo", "raft"]
+    assert differences(read_runs([runs / "ppo", runs / "raft"])) == []
+    assert "Not comparable" not in (runs / "report.html").read_text()
 
 
 def test_overrides_reach_their_stages_until_one_is_interrupted(started, monkeypatch, capsys):
