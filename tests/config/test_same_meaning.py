@@ -84,21 +84,34 @@ def differing_forms(stage, key, value):
     return [f"{argument}: {form}" for form, found in forms.items() if found != expected]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_new", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
-@pytest.mark.parametrize("name", STAGES)
-def test_an_option_means_the_same_everywhere(name, is_new):
-    """CI tries each option in the first stage that has it."""
-    stage = STAGES[name]
-    earlier = {key for other in list(STAGES)[: list(STAGES).index(name)] for key in applicable_options(STAGES[other])}
-    defaults = compose_stage(name, []).values
-    keys = [key for key in applicable_options(stage) if (key not in earlier) == is_new]
+def differing_forms_of_options(stage, keys):
+    defaults = compose_stage(stage.name, []).values
     values = {key: other_value(stage, key, option_in(defaults, key)) for key in keys}
-    assert [form for key, value in values.items() for form in differing_forms(stage, key, value)] == []
+    return [form for key, value in values.items() for form in differing_forms(stage, key, value)]
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive_cases("rm", "dpo", "kto", "grpo", "raft", "distill")
+def test_the_first_option_of_each_type_means_the_same_everywhere():
+    seen = set()
+    for stage in STAGES.values():
+        keys = []
+        for key in applicable_options(stage):
+            kind = re.sub(r"Literal\[.*?\]", "Literal", str(stage.options[key].type))
+            if kind not in seen:
+                seen.add(kind)
+                keys.append(key)
+        assert differing_forms_of_options(stage, keys) == []
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", STAGES)
+def test_every_option_means_the_same_everywhere(name):
+    assert differing_forms_of_options(STAGES[name], applicable_options(STAGES[name])) == []
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive_cases("rm", "dpo", "kto", "ppo", "grpo", "raft", "distill")
 @pytest.mark.parametrize("name", [name for name, stage in STAGES.items() if default_choices(stage)])
 def test_a_preset_means_the_same_everywhere(name):
     stage = STAGES[name]
@@ -107,6 +120,7 @@ def test_a_preset_means_the_same_everywhere(name):
 
 
 @pytest.mark.parametrize("name", STAGES)
+@pytest.mark.exhaustive_cases("rm", "dpo", "kto", "ppo", "distill")
 def test_a_printed_config_composes_to_itself_under_any_name(name, tmp_path, capsys):
     stage = STAGES[name]
     commands = [learned_reward(stage), *([f"conf={recipe.name}"] for recipe in recipes(stage)[:1])]
