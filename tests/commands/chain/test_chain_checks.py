@@ -91,27 +91,22 @@ def test_the_dry_run_in_its_own_process_tries_the_reward_function(new_project):
 
 
 @pytest.mark.slow
-def test_a_run_that_will_be_restored_is_not_announced_as_trained_again(trained_project, run_sh, capsys):
-    assert run_sh("stages.raft.optim.lr=1e-2") == 0
-    capsys.readouterr()
-    assert run_sh("--dry-run") == 0
-    assert "runs/tiny/raft (set aside)" in capsys.readouterr().err
-
-
-@pytest.mark.slow
 def test_a_finished_stage_rejects_an_unused_option_before_another_stage_runs(trained_project, run_sh):
     assert run_sh("stages.ppo.optim.lr=1e-4", "stages.raft.environment.timeout=1") == 2
     assert not Path("runs/tiny/.replaced").exists()
 
 
 @pytest.mark.slow
-def test_a_run_cannot_be_extended_while_its_input_is_replaced(trained_project, run_sh, capsys):
+def test_a_run_cannot_be_extended_while_its_input_is_replaced_but_can_be_restored(trained_project, run_sh, capsys):
     words = ["stages.rm.train.max_steps=3", "stages.ppo.resume=auto", "stages.ppo.ppo.num_iterations=3"]
     assert run_sh(*words, "--dry-run", plans=False) == 2
     assert "stages.ppo.resume=redo" in capsys.readouterr().err
     on_ppo = "stages.raft.model.path=runs/tiny/ppo"
     assert run_sh(on_ppo) == 0
     assert run_sh(on_ppo, *words[1:], "stages.raft.resume=auto", "--dry-run", plans=False) == 2
+    capsys.readouterr()
+    assert run_sh("--dry-run", plans=False) == 0
+    assert "runs/tiny/raft (set aside)" in capsys.readouterr().err, "it is not announced as trained again"
 
 
 def details(messages):
@@ -139,6 +134,7 @@ def plan_rows(output, stage):
     ],
     ids=["merged", "adapter"],
 )
+@pytest.mark.exhaustive_cases("adapter")
 def test_a_plan_from_stand_ins_equals_the_plan_from_trained_models(
     stages, words, trained_project, run_sh, capsys, monkeypatch
 ):
@@ -163,7 +159,7 @@ def test_a_later_stage_is_checked_against_the_context_length_of_the_future_model
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_vllm", [False, True], ids=["own", "vllm"])
-@pytest.mark.exhaustive_cases("vllm")
+@pytest.mark.exhaustive
 def test_the_size_for_8_gpus_is_planned_from_a_config_alone(has_vllm, new_project, run_sh, capsys, monkeypatch):
     monkeypatch.setenv("RLHF_VLLM", str(new_project / "vllm"))
     if has_vllm:

@@ -145,6 +145,7 @@ def test_advice_without_its_stage_or_for_an_earlier_one_is_a_fault(fault):
     assert fault("rm", ["stages.sft.train.max_steps=40"])
 
 
+@pytest.mark.exhaustive
 def test_the_warnings_of_a_chain_with_one_step_in_each_stage(fault, run_sh, capsys):
     assert run_sh(*ONE_STEP, "--dry-run") == 0
     planned = re.findall(r"warning: (this run has only 1 optimizer step.*)", capsys.readouterr().err)

@@ -30,7 +30,18 @@ CPU = Device("CPU", None, 1e12, 1e10)
 
 @pytest.mark.slow
 @pytest.mark.vllm
-def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize(
+    ("chain", "timed", "others"),
+    [
+        ([], ["grpo_lora"], []),
+        (["chain_sft", "chain_rm", "chain_merge", "chain_ppo", "chain_raft"], ["sft_zero3", "grpo_lora"], ["tools"]),
+    ],
+    ids=["few", "many"],
+)
+@pytest.mark.exhaustive_cases("many")
+def test_the_report_has_results_and_the_logs_of_failures(
+    chain, timed, others, forked_rank, tmp_path, monkeypatch, capsys
+):
     monkeypatch.setenv("SOME_API_KEY", "correct-horse")
     run_job = job.run_job
 
@@ -42,18 +53,17 @@ def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, 
 
     monkeypatch.setattr(job, "run_job", failing)
     folder = tmp_path / "it's here"
-    timed = ["sft_zero3", "grpo_lora", *["grpo_vllm_offload"] * REAL_VLLM]
-    chain = ["chain_sft", "chain_rm", "chain_merge", "chain_ppo", "chain_raft"]
-    selected = ",".join([*timed, "chain_ppo", "chain_raft", "resume", "tools"])
+    timed = [*timed, *["grpo_vllm_offload"] * REAL_VLLM]
+    selected = ",".join([*timed, *chain[-2:], "resume", *others])
     assert cli.main(["check-gpu", f"cases={selected}", f"run_dir={folder}", "logging.progress=none"]) == 1
     text = (folder / "report.txt").read_text()
     results, _, tail = text.partition("\n--- end of packed/logs/rank_0.log\n")
     assert results in capsys.readouterr().out
     verdicts = dict(re.findall(r"^(\w+): (ok|FAILED|skipped)", results, re.M))
-    assert list(verdicts)[:5] == chain
-    assert verdicts == dict.fromkeys([*chain, *timed, "tools"], "ok") | {"packed": "FAILED", "resume": "skipped"}
+    assert list(verdicts)[: len(chain)] == chain
+    assert verdicts == dict.fromkeys([*chain, *timed, *others], "ok") | {"packed": "FAILED", "resume": "skipped"}
     assert len(re.findall(r"^  training, tokens/s +[\d,.]+ +[\d,.]+ +[\d.]+$", results, re.M)) == len(timed)
-    assert results.count("generation.engine=auto: own, since there is no GPU") == 2
+    assert results.count("generation.engine=auto: own, since there is no GPU") == len(chain[-2:])
     assert ("vLLM was not checked" in results) != REAL_VLLM
     assert f"torch {torch.__version__.partition('+')[0]}" in results
     assert tail == "Bearer ***\n" * report.TAIL_LINES
