@@ -101,6 +101,7 @@ def run_cell(client, code, meanwhile=lambda output: None):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_rank")  # for the run from files; the kernels start real ranks
+@pytest.mark.exhaustive
 def test_grpo_in_a_notebook_is_interrupted_and_resumes_in_a_new_kernel(tmp_path, policy, monkeypatch):
     monkeypatch.chdir(tmp_path)
     train = TRAIN.format(options=OPTIONS, policy=str(policy), rows=ROWS)

@@ -119,6 +119,7 @@ def with_head_counts(ranks):
 
 
 @pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.exhaustive_cases("4")
 def test_heads_that_the_ranks_do_not_divide(run_on_ranks, size):
     run_on_ranks(size, "tests.distributed.test_sequence_parallel:with_head_counts")
 
@@ -260,7 +261,7 @@ def cases():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "lora", "layout"), list(cases()))
-@pytest.mark.exhaustive_cases("rm-none-*", "dpo-none-*", "grpo-r16-*", "ppo-r16-*", "raft-r16-*")
+@pytest.mark.exhaustive_cases("sft-r16-*", "rm-none-*", "dpo-none-*", "grpo-*", "ppo-r16-*", "raft-r16-*")
 def test_a_stage_has_the_gradients_and_metrics_of_one_rank(run_on_ranks, tmp_path, name, lora, layout):
     stage, family, options = STAGES[name]
     runs = FamilyRuns(family, tmp_path, run_on_ranks)

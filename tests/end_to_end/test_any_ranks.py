@@ -26,7 +26,7 @@ from tests.support.ranks import Pools, RankFailed
 from tests.support.stage_cases import run_stage
 
 pytestmark = [pytest.mark.slow, pytest.mark.distributed]
-NUM_DRAWS = int(os.environ.get("RLHF_TEST_DRAWS", "3"))
+NUM_DRAWS = int(os.environ.get("RLHF_TEST_DRAWS", "2"))
 SEED = int(os.environ.get("RLHF_TEST_SEED", "0"))
 RESULTS = ("metrics.jsonl", "scores.jsonl", "responses.jsonl", "samples/**/*.jsonl")
 ABOUT_SPEED = re.compile(r"perf/|seconds|rollout/(prefill|decode_steps|slot_use)")

@@ -130,6 +130,7 @@ def test_raft_trains_the_sampled_tokens_and_resumes_from_stored_episodes(root, r
 
 
 @pytest.mark.parametrize("data_changes", [[], [{"changes": ["by an earlier upgrade"]}]])
+@pytest.mark.exhaustive_cases("data_changes0")
 def test_raft_with_an_observation_resumes_in_the_middle_of_training(root, run_on_ranks, tmp_path, data_changes):
     runs = Runs("raft", tmp_path, run_on_ranks)
     runs.policy = root / "caller"
@@ -221,6 +222,7 @@ def agent_words(root, function):
     return [*words(root)[:-1], *agent]
 
 
+@pytest.mark.exhaustive
 def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, python, tmp_path):
     """The samples depend on the order of the requests, so only a large batch is sure to have a rewritten history."""
     engine = ["generation.engine=vllm", f"generation.vllm.python={python}"]
@@ -232,6 +234,7 @@ def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, p
     assert second["samples"] == 80
 
 
+@pytest.mark.exhaustive
 def test_ppo_continues_past_the_rows_whose_first_request_is_oversized(ppo, root, tmp_path):
     options = ["reward.sources=[]", "ppo.num_iterations=2", "ppo.lag=1", "ppo.rollout_batch_size=6"]
     ppo.run(tmp_path / "run", *agent_words(root, "oversized"), *options)
@@ -248,6 +251,7 @@ def test_ppo_stops_if_no_episode_of_its_first_iteration_has_a_turn(ppo, root, tm
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_ppo_continues_past_agents_that_fail_before_a_request_until_all_do(ppo, root, tmp_path):
     write_agents(tmp_path)
     options = [*words(root)[:-1], f"environment.agent={tmp_path}/own_agents.py:retrieving", "reward.sources=[]"]

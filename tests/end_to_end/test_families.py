@@ -119,6 +119,7 @@ def test_rm(runs: FamilyRuns) -> None:
         assert json.loads(line)["chosen_score"] == pytest.approx(expected, abs=1e-4)
 
 
+@pytest.mark.exhaustive_cases("gemma4", "granitemoehybrid")
 def test_dpo(runs: FamilyRuns) -> None:
     run_dir = runs.run("dpo", "dpo", "optim.lr=auto", "dpo.sft_coef=0")
     model = runs.load()
@@ -133,6 +134,7 @@ def test_grpo(runs: FamilyRuns) -> None:
     assert_published_layout(runs, run_dir / "model")
 
 
+@pytest.mark.exhaustive_cases("glm4_moe", "granitemoehybrid")
 def test_ppo(runs: FamilyRuns) -> None:
     """With a critic on the policy's base; both continue the adapter of an SFT run."""
     words = [f"model.path={runs.adapter_run()}", "lora=r16", "ppo.sharing=hydra"]
@@ -142,6 +144,7 @@ def test_ppo(runs: FamilyRuns) -> None:
         assert_on_policy(runs.run("ppo", "ppo", *words))
 
 
+@pytest.mark.exhaustive_cases("glm4_moe")
 def test_zero3(sharded: FamilyRuns) -> None:
     assert_trained_in_full(sharded, sharded.run("sft", "sft", *ZERO3, "optim.weight_decay=0.1", ranks=2))
 

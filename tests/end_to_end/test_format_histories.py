@@ -122,7 +122,7 @@ def expected_system_prompt(history):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive_cases("1?", "2?", "3?")
+@pytest.mark.exhaustive_cases("[5-9]", "??")
 @pytest.mark.parametrize("seed", range(40))
 def test_a_conversation_has_one_form_after_any_history(seed, run_on_ranks, tmp_path):
     draw = random.Random(seed)

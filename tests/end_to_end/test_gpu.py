@@ -80,6 +80,7 @@ def run_on_gpu(run_dir: Path, stage: str, options: list[str]) -> None:
         ("gemma4", "dpo", "train.max_steps=1 model.train_vision=all deepspeed=zero3 generation.num_prompts=0"),
     ],
 )
+@pytest.mark.exhaustive_cases("gemma4-*")
 def test_images_run_on_a_gpu(tmp_path, family, stage, options):
     """Pixels, cached features and 3D positions start on the CPU."""
     run_on_gpu(tmp_path / "run", stage, ImageRuns(family, tmp_path, None).options(stage, *options.split()))

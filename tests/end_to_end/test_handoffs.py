@@ -86,6 +86,7 @@ def follow_reward_model(project, variant, small):
 @pytest.mark.parametrize(
     "variant", [*IN_CI, *(pytest.param(v, marks=pytest.mark.exhaustive) for v in OTHERS if v not in IN_CI)], ids=str
 )
+@pytest.mark.exhaustive_cases("peft-*")
 def test_a_model_means_the_same_after_every_handoff(variant, project):
     small = write_model(project.folder / "small", variant)
     policy = write_model(project.folder / "policy", variant, 16 * variant.is_padded)

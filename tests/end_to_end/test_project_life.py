@@ -192,6 +192,7 @@ def moved_command(release, name):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*RELEASES[1:-1])
 def test_a_moved_project_of_a_release_is_finished_and_loads(release, moved):
     def state(name):
         stage, *words = moved_command(release, name)

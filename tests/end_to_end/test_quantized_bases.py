@@ -71,10 +71,12 @@ def test_sft(pair):
     assert logged(found, "loss")[0] == pytest.approx(pair.runs.first_step["loss"], rel=2e-4)
 
 
+@pytest.mark.exhaustive_cases("mxfp4-lora")
 def test_rm(pair):
     assert_same_runs(*pair.run("rm"), "loss", "eval_loss")
 
 
+@pytest.mark.exhaustive_cases("fp8-full")
 def test_merge_lora(pair):
     merged = []
     for run_dir in pair.run("sft") if "lora=r16" in pair.words else pair.run("sft", "lora=r16", name="adapter"):
@@ -86,6 +88,7 @@ def test_merge_lora(pair):
     assert_same_weights(*merged)
 
 
+@pytest.mark.exhaustive
 def test_ppo(pair):
     """The critic starts from the base too."""
     expected, found = pair.run("ppo", pair.rewards(), "ppo.critic=policy")
@@ -93,5 +96,6 @@ def test_ppo(pair):
     assert_same_weights(expected / "critic", found / "critic")
 
 
+@pytest.mark.exhaustive
 def test_raft(pair):
     assert_same_runs(*pair.run("raft", pair.rewards(), *RAFT))

@@ -22,7 +22,7 @@ from tests.support.command_line import RLHF
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.rl_cases import rows
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
 
 GUIDE = (ROOT / "docs/guides/reasoning.md").read_text("utf-8")
 REVISION = "0" * 40

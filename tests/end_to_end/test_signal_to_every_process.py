@@ -71,6 +71,7 @@ def wait_for_processes(command, expected, log):
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.skipif(available_cores() < 2, reason="data workers need two cores")
+@pytest.mark.exhaustive
 def test_a_run_saves_leaves_no_process_and_resumes_to_the_same_result(run_on_ranks, tmp_path):
     ppo = Runs("ppo", tmp_path, run_on_ranks, num_held_out=0)
     ppo.policy = write_calling_policy(tmp_path / "caller")

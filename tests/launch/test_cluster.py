@@ -109,6 +109,7 @@ def fake_ranks(cluster: Cluster, way: str, tmp_path: Path, action: dict[str, Any
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.exhaustive_cases("nodes")
 def test_a_killed_rank_is_named_although_others_speak_first_or_hang(cluster: Cluster, tmp_path: Path, way: str) -> None:
     job = fake_ranks(cluster, way, tmp_path, {"do": "kill", "rank": 3})
     assert job.wait() == 1, job.output
@@ -123,6 +124,7 @@ def test_a_killed_rank_is_named_although_others_speak_first_or_hang(cluster: Clu
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.exhaustive_cases("slurm", "ssh")
 def test_ctrl_c_saves_and_a_second_one_ends_all_machines(cluster: Cluster, tmp_path: Path, way: str) -> None:
     job = fake_ranks(cluster, way, tmp_path, {"do": "train", "deaf": 2})
     job.wait_for_files(*(f"in_loop_{rank}" for rank in range(4)))
@@ -141,6 +143,7 @@ def test_ctrl_c_saves_and_a_second_one_ends_all_machines(cluster: Cluster, tmp_p
     assert cluster.run("node2", "sh", "-c", f"ps -o pid= -p {deaf} || true") == ""
 
 
+@pytest.mark.exhaustive
 def test_signals_of_slurm_let_every_rank_save_and_the_job_runs_again(cluster: Cluster, tmp_path: Path) -> None:
     run_dir = make_run(tmp_path / "run", {"do": "train"})
     command = f"{' '.join(LAUNCHER)} {run_dir} launch.num_processes=1; code=$?; echo $code >> {run_dir}/code"
@@ -167,6 +170,7 @@ def test_signals_of_slurm_let_every_rank_save_and_the_job_runs_again(cluster: Cl
 
 
 @pytest.mark.parametrize("launcher", ["local", "slurm"])
+@pytest.mark.exhaustive_cases("local")
 def test_the_manuals_job_script_saves_and_requeues(cluster, tmp_path, launcher):
     run_dir = make_run(tmp_path / "run", {"do": "train"})
     manual = (ROOT / "docs/topics/clusters.md").read_text()
@@ -195,6 +199,7 @@ def test_an_allocation_gives_all_its_gpus_to_the_ranks(cluster: Cluster, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_goes_on_with_the_same_command_on_each_machine(
     cluster: Cluster, run_on_ranks: Any, tmp_path: Path
 ) -> None:
