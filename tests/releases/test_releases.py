@@ -39,7 +39,9 @@ from tests.support.same_runs import timeless
 from tests.support.stored_runs import accepted_plan
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version
-IN_EVERY_RELEASE = ("sft", "ppo", "raft")
+INTERMEDIATE = RELEASES[1:-1]
+# By run: releases with a format of the checkpoint or the loop state that no other case of CI resumes.
+OTHER_FORMATS = {"sft": ("0.6.0",), "ppo": ("0.8.0", "0.9.0", "0.10.0", "0.11.0")}
 GAINS = ("eval_reward_before", "eval_gain", "eval_gain_stderr")
 UNSTABLE = ("alarm/", "rollout/prefilled_tokens", "rollout/slot_use", "rollout/decode_steps")
 COMMANDS = {release: read_json(release, "commands.json") for release in RELEASES}
@@ -60,12 +62,12 @@ def is_before(release: str, other: str) -> bool:
 
 
 def runs(*names: str) -> list:
-    """CI takes each run from the first and the last release that has it, and the runs of IN_EVERY_RELEASE from all."""
+    """CI takes each run from the first and the last release that has it, and from those of OTHER_FORMATS."""
     cases = []
     for name in names:
         releases = [release for release in RELEASES if name in COMMANDS[release]]
         for release in releases:
-            is_exhaustive = release in releases[1:-1] and name not in IN_EVERY_RELEASE
+            is_exhaustive = release in releases[1:-1] and release not in OTHER_FORMATS.get(name, ())
             cases.append(pytest.param(release, name, marks=[pytest.mark.exhaustive] if is_exhaustive else []))
     return cases
 
@@ -160,6 +162,7 @@ def test_the_last_releases_options_accept_what_they_accepted_or_are_listed_as_re
     assert {(key, value) for key, value in lost - listed if key not in REMOVED_OPTIONS} == set()
 
 
+@pytest.mark.exhaustive
 def test_released_recipes_and_groups_compose():
     released = {tuple(choice) for release in RELEASES for choice in read_json(release, "interface.json")["choices"]}
     assert ("sft", "conf=quickstart") in released
@@ -179,6 +182,7 @@ def test_released_functions_take_the_same_arguments(release):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*INTERMEDIATE)
 def test_finished_runs_accept_their_command_and_their_config(release, stored):
     for name, (stage, *overrides) in COMMANDS[release].items():
         run_dir = Path("runs", name)
@@ -192,6 +196,7 @@ def test_finished_runs_accept_their_command_and_their_config(release, stored):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*INTERMEDIATE)
 def test_browse_shows_the_responses_of_all_rl_runs(release, stored):
     run_dirs = {path.parent.parent for path in Path("runs").glob("*/samples/iteration_*")}
     assert run_dirs
@@ -214,7 +219,7 @@ def test_browse_shows_generated_responses(stored, name):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.exhaustive_cases("0.2.0", "0.4.0")
+@pytest.mark.exhaustive_cases(*INTERMEDIATE)
 def test_the_report_reads_all_runs(release, stored, capsys):
     assert cli.main(["report", *(f"runs/{name}" for name in COMMANDS[release])]) == 0
     shown = capsys.readouterr()
@@ -261,6 +266,7 @@ def test_a_base_knows_its_adapters(stored):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*INTERMEDIATE)
 def test_a_stored_adapter_is_merged(rlhf):
     rlhf("merge", "run_dir=runs/again")
     assert names_in(Path("runs/again")) >= names_in(Path("runs/merge"))
@@ -285,6 +291,7 @@ def test_a_stored_export_generates_the_responses_of_its_source(rlhf, name):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("distill"))
+@pytest.mark.exhaustive
 def test_a_new_run_starts_where_a_stored_distillation_ended(rlhf, name):
     rlhf(name, f"model.path=runs/{name}", "distill.num_iterations=1", "run_dir=runs/new")
     expected = api.metrics(f"runs/{name}")["eval_kl_per_token"]
@@ -292,6 +299,7 @@ def test_a_new_run_starts_where_a_stored_distillation_ended(rlhf, name):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("sft_images"))
+@pytest.mark.exhaustive
 def test_a_stored_adapter_for_images_keeps_its_loss_when_it_is_merged(rlhf, name):
     rlhf("merge", f"merge.adapter=runs/{name}", "run_dir=runs/merged")
     rlhf(name, "model.path=runs/merged", "train.max_steps=1", "run_dir=runs/new")
@@ -322,6 +330,7 @@ def test_supervised_runs_resume_with_their_weights_and_their_optimizer(rlhf, rel
 
 
 @pytest.mark.parametrize(("release", "name"), runs("ppo", "grpo", "raft"))
+@pytest.mark.exhaustive_cases("*-grpo")
 def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
     run_dir = Path("runs", name)
     names = names_in(run_dir)
@@ -344,6 +353,7 @@ def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
 
 
 @pytest.mark.parametrize(("release", "name"), [("0.1.0", "ppo"), ("0.7.0", "raft")])
+@pytest.mark.exhaustive_cases("0.1.0-ppo")
 def test_rl_runs_compare_no_scores_of_sampled_tokens_with_corrected_ones(rlhf, name):
     run_dir = Path("runs", name)
     rewind(run_dir)
@@ -357,6 +367,7 @@ def test_rl_runs_compare_no_scores_of_sampled_tokens_with_corrected_ones(rlhf, n
 
 
 @pytest.mark.parametrize(("release", "name"), runs("ppo_evaluated", "raft_evaluated"))
+@pytest.mark.exhaustive_cases("*-raft_evaluated")
 def test_rl_runs_resume_with_their_evaluations_or_keep_their_best_weights(rlhf, release, name):
     """runs/NAME_half was interrupted after four evaluations; the other run was not interrupted."""
     whole = Path("runs", name)
@@ -518,6 +529,7 @@ def test_an_edited_file_is_not_taken_for_a_corrected_parser(rlhf):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*INTERMEDIATE)
 def test_score_computes_only_the_parts_again_that_are_scored_differently(rlhf, release):
     for part in Path("runs/score_half").glob(".*/*/part_*.jsonl"):
         part.write_text("".join(json.dumps(row | {"chosen_score": 99.0}) + "\n" for row in rows_of(part)))

@@ -13,9 +13,11 @@ from safetensors.torch import load_file
 from rlhf_cli import cli
 from rlhf_cli.reporting.metrics import read_metrics
 from tests.releases import LAYOUTS, read_json, rewind, unpack
+from tests.support.conversion import forked_conversion  # noqa: F401
 from tests.support.quick_rank import be_quick_rank
 
 COMMANDS = read_json(LAYOUTS, "commands.json")
+OUTSIDE_TARGETS = {"towers_lora": "fc1", "text_only_ppo": "model.layers.0.mlp.up_proj"}
 
 
 @pytest.fixture(autouse=True)
@@ -64,6 +66,7 @@ def test_a_supervised_run_ends_with_the_weights_of_the_uninterrupted_run(name):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("name", ["text_only", "fused_experts"])
+@pytest.mark.exhaustive_cases("text_only")
 def test_a_run_resumes_under_zero_3(name):
     run_dir = Path("runs", name)
     expected = losses(run_dir)
@@ -107,18 +110,28 @@ def test_a_checkpoint_becomes_a_model_with_all_its_tensors(name):
     assert [key for key, tensor in trained.items() if not any(tensor.equal(other) for other in saved)] == []
 
 
-@pytest.mark.parametrize(("name", "target"), [("towers_lora", "fc1"), ("text_only_ppo", "model.layers.0.mlp.up_proj")])
-def test_only_a_new_run_is_rejected_for_targets_outside_the_language_model(name, target, capfd):
+def with_outside_target(name):
+    """Make a run an unfinished one whose LoRA target is outside the language model, and return its command."""
     run_dir = Path("runs", name)
     rewind(run_dir)
+    targets = f"[{OUTSIDE_TARGETS[name]}]"
     config = run_dir / "config.yaml"
-    config.write_text(config.read_text().replace("target_modules: all-linear", f"target_modules: [{target}]"))
-    command = [*COMMANDS[name], f"lora.target_modules=[{target}]"]
+    config.write_text(config.read_text().replace("target_modules: all-linear", f"target_modules: {targets}"))
+    return [*COMMANDS[name], f"lora.target_modules={targets}"]
+
+
+@pytest.mark.parametrize("name", OUTSIDE_TARGETS)
+def test_a_run_resumes_with_targets_outside_the_language_model(name):
+    assert cli.main(with_outside_target(name)) == 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", OUTSIDE_TARGETS)
+def test_a_dry_run_rejects_only_a_new_run_for_targets_outside_the_language_model(name, capfd):
+    command = with_outside_target(name)
 
     assert cli.main([*command, "--dry-run", "launch.num_processes=2", "train.micro_batch_size=2"]) == 0
     assert "on GPUs of" in capfd.readouterr().out
-    assert cli.main(command) == 0
-    capfd.readouterr()
     new = [word for word in command if "eval_" not in word]
     assert cli.main([*new, "run_dir=runs/new", "--dry-run"]) == 2
     assert "lora.target_modules" in capfd.readouterr().err
