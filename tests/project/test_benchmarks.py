@@ -134,6 +134,7 @@ def test_raft(benchmark):
 
 
 @pytest.mark.parametrize(("stage", "max_seconds"), [("ppo", 10), ("raft", 12)])
+@pytest.mark.exhaustive_cases("raft*")
 def test_an_8b_iteration_computes_little_more_than_it_needs(stage, max_seconds):
     from iteration_counts import count_iteration
 

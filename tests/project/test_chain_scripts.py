@@ -213,6 +213,7 @@ def test_what_is_asked_for_is_run_and_nothing_after_a_failure(tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("forked_rank")
+@pytest.mark.exhaustive
 def test_the_shakespeare_chain_for_real_and_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

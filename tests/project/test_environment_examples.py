@@ -68,6 +68,7 @@ def games(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("openenv"), reason="needs the extra test-environments")
+@pytest.mark.exhaustive
 def test_rewards_are_those_of_the_openenv_server(games):
     secrets = [str(random.Random(row["seed"]).randint(1, 9)) for row in games]
     scripts = [[secrets[0]], ["0", "123456789", f"Is it {secrets[1]}?"], ["0"] * 4, ["Hm. " * 200]]

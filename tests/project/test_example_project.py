@@ -29,9 +29,8 @@ def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
-def test_a_changed_option_repeats_exactly_the_stages_that_depend_on_it(tmp_path, monkeypatch, quick_rank, capsys):
-    monkeypatch.chdir(tmp_path)
+@pytest.fixture
+def run_script(tmp_path, quick_rank):
     write_tool(tmp_path / "tools" / "rlhf", '#!/bin/bash\nprintf "%s\\t" "$@"\necho')
 
     def run_script(*words):
@@ -44,6 +43,20 @@ def test_a_changed_option_repeats_exactly_the_stages_that_depend_on_it(tmp_path,
         assert all(read_manifest(tmp_path / "runs" / name)["status"] == "complete" for name in RUNS)
         return {name: (tmp_path / "runs" / name / "config.yaml").stat().st_mtime_ns for name in RUNS}
 
+    return run_script
+
+
+@pytest.mark.slow
+def test_the_script_trains_five_stages(run_script, capsys):
+    run_script()
+    capsys.readouterr()
+    assert main(["status"]) == 0
+    assert capsys.readouterr().out.count(" complete ") == len(RUNS)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_a_changed_option_repeats_exactly_the_stages_that_depend_on_it(run_script, capsys):
     first = run_script()
     assert run_script() == first
     second = run_script("stages.rm.optim.lr=1e-2")
@@ -69,6 +82,7 @@ def store_ppo_config(*words):
 
 @pytest.mark.parametrize("experiment", [None, *EXPERIMENTS])
 @pytest.mark.parametrize("size", SIZES)
+@pytest.mark.exhaustive_cases("*-careful", "small-*", "smollm2-brief", "gpus8-brief")
 def test_the_evaluation_has_the_reward_of_training(size, experiment):
     words = [f"size={size}", *([f"+experiment={experiment}"] if experiment else [])]
     trained = store_ppo_config(*words, "stages.ppo.generation.max_new_tokens=48")
@@ -84,6 +98,7 @@ def test_the_evaluation_has_the_reward_of_training(size, experiment):
 
 
 @pytest.mark.parametrize("experiment", EXPERIMENTS)
+@pytest.mark.exhaustive_cases("careful")
 def test_an_experiment_changes_only_ppo_and_has_its_own_directories(experiment):
     store_ppo_config()
     store_ppo_config(f"+experiment={experiment}")

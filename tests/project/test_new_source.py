@@ -66,6 +66,7 @@ def test_the_record_decides_which_options_are_accepted(checkout):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_editing_the_file_outdates_the_run(checkout):
     def score():
         return json.loads((checkout / "scores/scores.jsonl").read_text())["score"]

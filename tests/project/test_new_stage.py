@@ -97,6 +97,7 @@ def test_a_copied_file_cannot_replace_a_stage(checkout):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_stage_trains_with_the_automatic_values_of_sft(checkout, tmp_path):
     words = [
         f"model.path={write_policy_run(tmp_path / 'policy')}",

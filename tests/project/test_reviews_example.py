@@ -142,6 +142,7 @@ def test_the_table_counts_a_good_review_as_plain_up_to_23_percent_of_praise(load
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_rank")
+@pytest.mark.exhaustive
 def test_the_commands_of_the_script_give_its_table_and_chart(load, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
