@@ -229,6 +229,7 @@ def as_release_0_10(run):
     (run / "manifest.json").write_text(json.dumps(manifest))
 
 
+@pytest.mark.exhaustive
 def test_a_repeated_command_does_not_keep_the_pass_at_k_of_a_sum(place, tmp_path, forked_rank, capfd):
     common = [f"reward.sources=[{{type: math}}, {LAYOUT}]", "logging.progress=none"]
     evaluate = ["evaluate", *sampling(place), *common, f"evaluate.policies=[{place}/a]", "evaluate.pass_at_k=[1]"]
@@ -253,6 +254,7 @@ def test_a_repeated_command_does_not_keep_the_pass_at_k_of_a_sum(place, tmp_path
 
 
 @pytest.mark.parametrize("stage", ["score", "evaluate"])
+@pytest.mark.exhaustive_cases("evaluate")
 def test_pass_at_k_needs_a_verifier_unless_a_stored_run_is_kept(place, tmp_path, forked_rank, capfd, stage):
     data = write_rows(tmp_path / "a.jsonl", [{"prompt": "a", "response": "b"}])
     command = [stage, f"data.path={data}", f"{stage}.pass_at_k=[1]", f"run_dir={tmp_path / 'run'}"]

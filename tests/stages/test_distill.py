@@ -111,6 +111,7 @@ def test_a_step_on_the_students_responses_equals_plain_transformers(run, root, t
     assert steps_of(tmp_path / "run")[0] == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.exhaustive
 def test_truncated_responses_are_counted_across_a_resume(run):
     short = ["generation.max_new_tokens=1", "distill.batch_size=60", "train.micro_batch_size=60"]
     short += ["train.save_every=1", "optim.schedule=constant", "optim.warmup_ratio=0"]
@@ -201,6 +202,7 @@ def test_a_mixture_of_experts_is_also_trained_on_its_router_loss(run, root, tmp_
     assert line["grad_norm"] != pytest.approx(grad_norm, rel=0.01)
 
 
+@pytest.mark.exhaustive
 def test_the_held_out_kl_falls_and_report_and_card_show_it(run, root, tmp_path):
     (tmp_path / "rewards.py").write_text("def one(prompts, responses, **columns):\n    return [1.0] * len(responses)\n")
     reward = f"reward.sources=[{{type: function, path: {tmp_path / 'rewards.py'}, function: one}}]"
@@ -307,6 +309,7 @@ def test_a_quantized_teacher_is_planned_in_four_bits(root):
     assert planned.num_bytes == pytest.approx(2 * (teacher.num_parameters() - linear) + linear * 4.127 / 8, abs=1)
 
 
+@pytest.mark.exhaustive
 def test_a_plan_without_generation_depends_on_the_rows_alone(dry_run):
     def memory(max_new_tokens):
         lines = dry_run("distill.responses=data", f"generation.max_new_tokens={max_new_tokens}").splitlines()

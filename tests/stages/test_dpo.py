@@ -151,6 +151,7 @@ def run_and_read(ranks: Ranks, run_dir: str, overrides: list[str]) -> str:
     return terminal.getvalue()
 
 
+@pytest.mark.exhaustive
 def test_steps_that_are_too_small_are_told(run_on_ranks: Any, policy: Path, pairs: Path, tmp_path: Path) -> None:
     for rate, is_told in ((1e-7, True), (0.01, False)):
         case = {"run_dir": str(tmp_path / str(rate)), "overrides": given(policy, pairs, optim__lr=rate)}

@@ -38,7 +38,7 @@ def overrides(policy, data, **more):
 
 @pytest.mark.parametrize("world_size", [1, pytest.param(2, marks=pytest.mark.distributed)])
 @pytest.mark.parametrize("kind", ["pairs", "rankings"])
-@pytest.mark.exhaustive_cases("pairs-2", "rankings-1")
+@pytest.mark.exhaustive_cases("pairs-2", "rankings-1", "rankings-2")
 def test_a_restated_loss_gives_the_builtin_weights(train, policy, pairs, tmp_path, kind, world_size):
     """Both get the SFT loss of a short run. A step of three rankings leaves one of two ranks a micro-batch
     without rows."""
@@ -120,6 +120,7 @@ def test_another_loss_with_options_and_metrics_equals_plain_transformers(train, 
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_a_micro_batch_without_a_graph_keeps_sharded_ranks_in_step(train, policy, tmp_path):
     """Both losses ignore the pair whose chosen response is the shorter one; the first returns a constant for it."""
     short, long = "the king", "the king sees the river"

@@ -88,6 +88,7 @@ def test_the_area_has_no_error_if_a_label_has_only_one_prompt():
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.exhaustive_cases("True")
 def test_the_error_of_the_area_is_its_deviation_over_new_prompts(is_shared):
     """Each prompt has four pairs. Its effect moves the two sides together, or apart."""
     random = np.random.default_rng(0)
@@ -188,6 +189,7 @@ def test_kto_equals_plain_transformers_also_in_steps_of_one_label_or_one_row(run
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("layout", [ZERO3, ("train.sequence_parallel=2",)], ids=["zero3", "sequence_parallel"])
+@pytest.mark.exhaustive_cases("sequence_parallel")
 def test_kto_on_pairs_and_two_ranks_equals_plain_transformers(run, model, tmp_path, layout):
     settings = ("train.global_batch_size=3", "train.max_steps=3", "data.validation_split_percentage=25")
     lines = run("kto", PAIRS, *KTO, *settings, *layout, ranks=2)

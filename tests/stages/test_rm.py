@@ -80,6 +80,7 @@ def test_a_planted_preference_is_learnt_and_reported(train: Any, policy: Path, p
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_a_planted_ranking_is_recovered_and_layouts_agree(train: Any, tmp_path: Path) -> None:
     data = write_rows(tmp_path / "ranked.jsonl", rankings())
     options = STEADY | {"optim__lr": 0.01, "rm__center_coef": 0.01}
@@ -128,6 +129,7 @@ FOREIGN = """{{ bos_token }}
 """
 
 
+@pytest.mark.exhaustive
 def test_the_snippets_of_the_page_score_as_the_runs_do(
     train: Any, pairs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

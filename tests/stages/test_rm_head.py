@@ -69,6 +69,7 @@ def newton(states, penalty):
 
 
 @pytest.mark.parametrize(("count", "dtype"), [(200, torch.float64), (2000, torch.float64), (20000, torch.float32)])
+@pytest.mark.exhaustive_cases("2000-*")
 def test_the_head_is_as_good_as_newtons_with_the_best_penalty_and_is_centered(count, dtype):
     states = ranked(count, 2, seed=1)
     new = ranked(5000, 2, seed=2)
@@ -78,6 +79,7 @@ def test_the_head_is_as_good_as_newtons_with_the_best_penalty_and_is_centered(co
     assert abs((new @ weight.double()).mean()) < 0.2
 
 
+@pytest.mark.exhaustive
 def test_rankings_teach_more_than_their_best_and_second_response():
     states = ranked(100, 6, seed=1)
     new = ranked(5000, 2, seed=2)
@@ -209,6 +211,7 @@ def test_an_overconfident_step_wins_and_is_saved_with_its_factor(train, policy, 
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_the_last_adapter_is_saved_too_with_its_own_statistics(train, policy, pairs):
     options = {"train__max_steps": 2, "optim__lr": 1, "lora": "r16", "deepspeed": "zero3"}
     run_dir = train("run", words_from(policy, rm_words(pairs, **options)), 2)
@@ -222,6 +225,7 @@ def test_the_last_adapter_is_saved_too_with_its_own_statistics(train, policy, pa
         assert find(run_dir / name).moments["mean"] == pytest.approx(float(chosen.mean()), abs=2e-3)
 
 
+@pytest.mark.exhaustive
 def test_the_first_step_sees_the_fitted_head_without_the_models_dropout(train, policy, pairs, tmp_path):
     start = shutil.copytree(policy / "model", tmp_path / "start")
     config = json.loads((start / "config.json").read_text())
@@ -235,6 +239,7 @@ def test_the_first_step_sees_the_fitted_head_without_the_models_dropout(train, p
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_an_adapter_under_zero3_gets_the_head_of_a_full_model_on_one_rank(train, policy, tmp_path):
     data = write_rows(tmp_path / "ranked.jsonl", rankings())
     options = {"train__max_steps": 1, "optim__lr": 1e-12, "rm__result": "last"}

@@ -60,7 +60,7 @@ def gradient(ranks, stage, folder, rows, options):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-@pytest.mark.exhaustive_cases("sft", "rm-*", "dpo-orpo")
+@pytest.mark.exhaustive_cases("sft", "rm-*", "dpo-orpo", "dpo")
 @pytest.mark.parametrize("case", CASES)
 def test_a_weight_gives_the_gradient_of_repeating_the_row(ranks, policy, tmp_path, case):
     stage = case.partition("-")[0]

@@ -123,6 +123,7 @@ def run_sft_drawing_all_blocks(ranks: Ranks, run_dir: str, overrides: list[str])
     assert len(made) == 3
 
 
+@pytest.mark.exhaustive
 def test_lisa_of_all_blocks_is_full_training(train: Any, whole: Path, data: Path) -> None:
     lisa = {"model__trainable__mode": "lisa", "model__trainable__lisa_layers": 4, "model__trainable__lisa_interval": 1}
     given = lambda **more: words_from(whole / "base", words(data, train__max_steps=3, **more))
@@ -163,6 +164,7 @@ def run_sft_with_added_pad(ranks: Ranks, run_dir: str, overrides: list[str]) -> 
     write_json(Path(run_dir, "manifest.json"), read_manifest(Path(run_dir)) | {"schema_version": 1, "started_by": None})
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_began_with_an_added_pad_token_goes_on_with_it(train: Any, data: Path, tmp_path: Path) -> None:
     """And so does a run that starts from it, with tokens of its own and in bf16. The base pads with the token that ends
     a turn, as published instruct models do, and needs no other today."""

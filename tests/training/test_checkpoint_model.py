@@ -62,7 +62,7 @@ def assert_same_model(checkpoint, run_dir):
     ],
     ids=["scratch", "lora", "lisa", "reward", "reward_lora"],
 )
-@pytest.mark.exhaustive_cases("reward_lora")
+@pytest.mark.exhaustive_cases("reward_lora", "scratch")
 def test_supervised_checkpoints(stage, options, policy, pairs, run_on_ranks, tmp_path):
     words = stage_cases.rm_words(pairs) if stage == "rm" else stage_cases.words(pairs)
     if options is not None:
@@ -75,6 +75,7 @@ def test_supervised_checkpoints(stage, options, policy, pairs, run_on_ranks, tmp
 
 
 @pytest.mark.parametrize("options", [LORA, ["ppo.ema=0.5"]], ids=["lora", "average"])
+@pytest.mark.exhaustive_cases("lora")
 def test_policy_checkpoints(options, run_on_ranks, tmp_path):
     small = ["ppo.num_iterations=1", "ppo.rollout_batch_size=8", "generation.max_new_tokens=3", "train.save_every=1"]
     Runs("ppo", tmp_path, run_on_ranks, num_held_out=4).run(tmp_path / "run", *small, *options)

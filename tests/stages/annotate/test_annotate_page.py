@@ -50,6 +50,7 @@ def browser() -> Iterator[Browser]:
     ],
     ids=["rate", "compare", "rank"],
 )
+@pytest.mark.exhaustive_cases("rate")
 def test_by_keyboard_alone(settings: Any, keys: list[str], answer: Any, browser: Browser, tmp_path: Path) -> None:
     """Judged, undone, judged again, reloaded, gone on, with a comment and a flag, handed in."""
     texts = ["x", "yy", "zzz"][: len(answer.get("ranks", "1"))]
@@ -81,6 +82,7 @@ def test_by_keyboard_alone(settings: Any, keys: list[str], answer: Any, browser:
 
 
 @pytest.mark.parametrize("pointer", ["mouse", "touch"])
+@pytest.mark.exhaustive_cases("touch")
 def test_ranked_by_dragging(pointer: str, browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, [item("1", "2", "3", "4")], mode="rank")
     with browser.shown(study, tmp_path):
@@ -119,6 +121,7 @@ def test_the_page_waits_for_a_server_that_is_away(browser: Browser, tmp_path: Pa
     assert line["answer"]["verdict"] == "better"
 
 
+@pytest.mark.exhaustive
 def test_another_window_shows_what_is_next(browser: Browser, tmp_path: Path) -> None:
     with browser.shown(make_study(tmp_path, PAIRS), tmp_path) as address:
         first = browser.driver.current_window_handle
@@ -139,6 +142,7 @@ def write_notes(browser: Browser) -> None:
 NOTES = {"rewritten": "Better.", "comment": "Why."}
 
 
+@pytest.mark.exhaustive
 def test_undo_in_a_new_tab_restores_the_verdict_and_its_notes(browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, PAIRS)
     with browser.shown(study, tmp_path) as address:
@@ -166,6 +170,7 @@ def test_a_window_that_is_behind_keeps_the_notes_of_another(browser: Browser, tm
     assert as_shown(study, study.plans["me"][0]) == {"ranks": [1, 2], "verdict": "better", **NOTES}
 
 
+@pytest.mark.exhaustive
 def test_a_reload_keeps_the_box_open_and_digits_are_text(browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, PAIRS)
     with browser.shown(study, tmp_path):
@@ -209,6 +214,7 @@ TIE = "as good as the one before"
 
 
 @pytest.mark.parametrize("by", ["keys", "touch"])
+@pytest.mark.exhaustive_cases("touch")
 def test_any_tie_without_dragging(by: str, browser: Browser, tmp_path: Path) -> None:
     ranks_by_presses = {"123=": [1, 2, 2, 4], "12=3=4=": [1, 1, 1, 1], "1234=": [1, 2, 3, 3]}
     study = make_study(tmp_path, [item(*"wxyz", prompt=presses) for presses in ranks_by_presses], mode="rank")
@@ -222,6 +228,7 @@ def test_any_tie_without_dragging(by: str, browser: Browser, tmp_path: Path) -> 
     assert [as_shown(study, showing)["ranks"] for showing in study.plans["me"]] == list(ranks_by_presses.values())
 
 
+@pytest.mark.exhaustive
 def test_enter_presses_what_has_the_focus_and_submitting_ends_the_page(browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, PAIRS[:1], raters=["me", "other"], share=1.0)
     with browser.shown(study, tmp_path):
@@ -236,6 +243,7 @@ def test_enter_presses_what_has_the_focus_and_submitting_ends_the_page(browser: 
         assert "undo" not in browser.text()
 
 
+@pytest.mark.exhaustive
 def test_submitting_waits_for_a_server_that_is_away(browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, PAIRS[:1])
     with browser.shown(study, tmp_path) as address:
@@ -250,6 +258,7 @@ def test_submitting_waits_for_a_server_that_is_away(browser: Browser, tmp_path: 
 
 
 @pytest.mark.parametrize("by", ["keys", "touch"])
+@pytest.mark.exhaustive_cases("touch")
 def test_a_double_press_gives_one_rating(by: str, browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, [item("x")], mode="rate", scales={"good": 5, "kind": 5})
     with browser.phone(), browser.shown(study, tmp_path):
@@ -263,6 +272,7 @@ def test_a_double_press_gives_one_rating(by: str, browser: Browser, tmp_path: Pa
     assert as_shown(study, Showing(0, False)) == {"ratings": {"good": 4, "kind": 2}}
 
 
+@pytest.mark.exhaustive
 def test_writing_does_not_scroll_the_responses_away(browser: Browser, tmp_path: Path) -> None:
     with browser.shown(make_study(tmp_path, [item("x\n\n" * 60, "y")]), tmp_path):
         browser.press("w", *"Better.")

@@ -103,6 +103,7 @@ class Session:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_last_thing_entered_is_stored(tmp_path):
     with chromium() as driver, ExitStack() as servers:
         session = Session(Browser(driver), tmp_path, servers, seed=os.environ.get("RLHF_TEST_SEED", "0"))

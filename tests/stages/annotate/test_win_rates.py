@@ -64,6 +64,7 @@ def annotated(paths, *words, most=None):
 
 @pytest.mark.parametrize("num_policies", [2, 3, 4])
 @pytest.mark.parametrize(("mode", "num_samples"), [("compare", 1), ("rank", 1), ("rank", 3)])
+@pytest.mark.exhaustive_cases("*-4", "rank-1-*", "rank-3-2", "compare-1-3")
 def test_a_noiseless_rater_gives_the_win_rates_of_evaluate(mode, num_samples, num_policies):
     texts = write_policies(num_policies, num_samples)
     expected = {(a, b): rate_of_evaluate(texts[a], texts[b]) for a, b in permutations(texts, 2)}

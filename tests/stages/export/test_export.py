@@ -143,6 +143,7 @@ def test_an_adapter_becomes_a_checked_gguf_file(tmp_path, llama):
         ("convert_hf_to_gguf.py", "unknown architecture"),
     ],
 )
+@pytest.mark.exhaustive_cases("nan-*", "token order-*", "convert_hf*")
 def test_a_wrong_file_fails_and_is_not_kept(tmp_path, trained, llama, fault, check):
     llama.fault = fault
     with pytest.raises(RunFailed, match=check):
@@ -151,6 +152,7 @@ def test_a_wrong_file_fails_and_is_not_kept(tmp_path, trained, llama, fault, che
     assert read_manifest(tmp_path / "out")["output"] is None
 
 
+@pytest.mark.exhaustive
 def test_max_kl_replaces_the_limit(tmp_path, trained, llama):
     llama.fault = "layout"
     run(tmp_path / "out", trained, llama, max_kl=50.0)
@@ -167,6 +169,7 @@ def test_max_kl_replaces_the_limit(tmp_path, trained, llama):
         {"jinja": "{{ date_string | default('1 May') }}{{ 'Think.' if enable_thinking }}{{ eos_token }}" + TURNS},
     ],
 )
+@pytest.mark.exhaustive_cases("policy0", "policy4")
 def test_llama_server_gets_the_prompts_of_training(tmp_path, llama, policy):
     source = write_policy(tmp_path / "sft", **policy)
     before = digest_tree(source)
@@ -176,6 +179,7 @@ def test_llama_server_gets_the_prompts_of_training(tmp_path, llama, policy):
     assert digest_tree(source) == before
 
 
+@pytest.mark.exhaustive
 def test_a_token_across_two_turns_is_a_warning(tmp_path, llama):
     source = write_policy(tmp_path / "sft", None, template="hh")
     path = source / "model/tokenizer.json"
@@ -368,6 +372,7 @@ def test_a_model_that_sees_gets_a_checked_projector(tmp_path, seeing, llama, hub
 
 
 @pytest.mark.parametrize("fault", ["connector", "--mmproj", "old build", None])
+@pytest.mark.exhaustive_cases("--mmproj", "old build", "None")
 def test_without_a_working_projector_the_export_is_a_text_model(tmp_path, seeing, llama, fault):
     out = tmp_path / "out"
     llama.fault = fault
@@ -381,6 +386,7 @@ def test_without_a_working_projector_the_export_is_a_text_model(tmp_path, seeing
     assert not any(text in card.text for text in ("ision-language", "mmproj", str(tmp_path)))
 
 
+@pytest.mark.exhaustive
 def test_a_required_projector_is_tried_again_or_fails_the_export(tmp_path, trained, seeing, llama, launched):
     out = tmp_path / "out"
     words = [f"model.path={seeing}", f"export.llama_cpp={llama.folder}", "export.verify=never", f"run_dir={out}"]
@@ -404,6 +410,7 @@ def test_the_modelfile_omits_a_projector_with_which_ollama_cannot_load_the_model
 
 
 @pytest.mark.parametrize("name", ["llava", "qwen2_5_vl"])
+@pytest.mark.exhaustive_cases("llava")
 def test_an_old_layout_base_keeps_its_template_for_images(tmp_path, llama, name):
     base = write_old_checkpoint(tmp_path / name, name)
     expected = json.loads((base / "chat_template.json").read_text())["chat_template"]
@@ -482,6 +489,7 @@ def test_a_missing_token_is_reported_before_the_conversion(tmp_path, trained, ll
 
 
 @pytest.mark.parametrize("is_adapter", [True, False])
+@pytest.mark.exhaustive_cases("False")
 def test_a_missing_requirement_is_named_before_the_merge(tmp_path, trained, llama, monkeypatch, is_adapter):
     (llama.folder / "vocabulary.py").write_text("def read():\n    import absent_pieces\n")
     (llama.folder / "convert_hf_to_gguf.py").write_text("import vocabulary\nvocabulary.read()\n")

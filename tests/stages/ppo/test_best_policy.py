@@ -130,7 +130,8 @@ def test_the_peak_of_the_gold_is_delivered_until_a_longer_run_beats_it(ppo, root
     assert not list(whole.glob("*_policy"))
 
 
-@pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=[pytest.mark.distributed, pytest.mark.exhaustive])])
+@pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=pytest.mark.distributed)])
+@pytest.mark.exhaustive
 def test_the_last_eligible_policy_is_delivered_when_a_run_collapses_also_after_a_kill(
     ppo, root, tmp_path, num_ranks, notice_handler
 ):
@@ -182,6 +183,7 @@ def test_unscored_responses_are_not_compared(ppo, root, tmp_path):
     assert fmean(row["tokens"] for row in evaluated) == pytest.approx(metrics["eval_length"])
 
 
+@pytest.mark.exhaustive
 def test_a_policy_that_learns_a_rule_is_kept_although_its_raw_rewards_are_below_the_rules_score(ppo, root, tmp_path):
     options = [*SMALL, f"reward.sources=[{source(root, 'low')}]", "reward.normalize=true", "ppo.advantage=rloo"]
     options += ["reward.rules=[{name: banned, pattern: '[a-n]', score: -5}]", "ppo.rollout_batch_size=32"]
@@ -200,6 +202,7 @@ def test_a_policy_that_learns_a_rule_is_kept_although_its_raw_rewards_are_below_
     assert last["eval_reward"] > first["eval_reward"]
 
 
+@pytest.mark.exhaustive
 def test_a_resumed_run_keeps_the_scale_and_the_alarm_of_a_rule(ppo, root, tmp_path):
     options = [*SMALL, f"reward.sources=[{source(root, 'rising')}]", "reward.normalize=true", "train.eval_every=1"]
     options += ["reward.rules=[{pattern: '[a-d]', score: 5}]", "ppo.num_iterations=2", "ppo.rollout_batch_size=16"]
@@ -213,6 +216,7 @@ def test_a_resumed_run_keeps_the_scale_and_the_alarm_of_a_rule(ppo, root, tmp_pa
     assert said(tmp_path / "cut").count("alarm rewarded_penalty:") == 1
 
 
+@pytest.mark.exhaustive
 def test_a_rule_has_no_held_out_score_before_the_rewards_have_a_scale(ppo, root, tmp_path):
     options = [*SMALL, "data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "ppo.num_iterations=1"]
     options += [f"reward.sources=[{source(root, 'patchy')}]", "reward.normalize=true"]
@@ -220,6 +224,7 @@ def test_a_rule_has_no_held_out_score_before_the_rewards_have_a_scale(ppo, root,
     assert not any("worse" in name for name in alarms(tmp_path / "run"))
 
 
+@pytest.mark.exhaustive
 def test_the_held_out_score_keeps_rising_beyond_the_clipping_range(ppo, root, tmp_path):
     options = [*SMALL, f"reward.sources=[{source(root, 'rising')}]", "reward.normalize=true", "reward.clip=0.5"]
     ppo.run(tmp_path / "run", *options, "ppo.missing_eos=subtract:0.1", "ppo.num_iterations=2", "train.eval_every=1")
@@ -235,6 +240,7 @@ def test_the_held_out_kl_is_measured_at_the_temperature_of_the_evaluation(ppo, r
     assert metrics["eval_kl"] / fmean(row["tokens"] for row in evaluated) > 20
 
 
+@pytest.mark.exhaustive
 def test_the_kl_limit_applies_at_the_temperature_of_training(ppo, tmp_path):
     options = [*SMALL, "ppo.num_iterations=2", "optim.lr=0.01", f"reward.sources=[{{path: {ppo.reward}}}]"]
     warm = ppo.run(tmp_path / "warm", *options)
@@ -252,6 +258,7 @@ def test_edited_code_starts_new_statistics():
     assert (state.moments, state.eval_moments, state.watched) == (None, None, [{"KL": 2.0}])
 
 
+@pytest.mark.exhaustive
 def test_raft_stops_when_the_gold_falls(root, run_on_ranks, tmp_path):
     raft = Runs("raft", tmp_path, run_on_ranks)
     metrics = raft.run(tmp_path / "run", *with_gold(root), "raft.alarms.action=stop", "raft.epochs=1")
@@ -272,6 +279,7 @@ def test_a_run_that_ends_below_its_start_fails_with_its_trained_policy(ppo, root
         assert "worse than the initial" in read_manifest(tmp_path / name)["failure"]
 
 
+@pytest.mark.exhaustive
 def test_automatic_evaluations_do_not_change_training(ppo, root, tmp_path):
     """The reward samples from the global generator, and its running statistics and the lag have state."""
     options = [*SMALL, f"reward.sources=[{source(root, 'noisy')}]", "reward.normalize=true", "reward.moments=running"]

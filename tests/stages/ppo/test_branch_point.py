@@ -73,7 +73,7 @@ def prompts(run_dir):
     return [row["prompt"] for path in sorted(run_dir.glob("rollouts/*.jsonl")) for row in rows(path)]
 
 
-@pytest.mark.exhaustive_cases("hydra", "lora_reward", "to_zero3")
+@pytest.mark.exhaustive_cases("hydra", "lora_reward", "to_zero3", "lora", "grpo", "from_zero3")
 @pytest.mark.parametrize(
     "kind",
     [
@@ -135,6 +135,7 @@ def test_a_running_parent_stands_for_no_checkpoint(ppo, tmp_path):
     assert not problems(f"ppo.continue_from={checkpoint}")
 
 
+@pytest.mark.exhaustive
 def test_a_branch_of_a_branch_and_of_a_replaced_reward_model(ppo, tmp_path):
     parent, branch = tmp_path / "parent", tmp_path / "branch"
     words = [*COMMON, f"reward.sources=[{{path: {ppo.reward}}}]"]
@@ -151,6 +152,7 @@ def test_a_branch_of_a_branch_and_of_a_replaced_reward_model(ppo, tmp_path):
     assert all(torch.equal(critic[name[7:]].flatten(), value) for name, value in masters(checkpoint, "critic").items())
 
 
+@pytest.mark.exhaustive
 def test_scores_from_before_an_edit_are_not_inherited(ppo, tmp_path):
     parent, branch = tmp_path / "parent", tmp_path / "branch"
     words = [*COMMON, "train.save_every=2", "train.keep_checkpoints=2"]
@@ -163,6 +165,7 @@ def test_scores_from_before_an_edit_are_not_inherited(ppo, tmp_path):
     assert "statistics start again" in said(branch)
 
 
+@pytest.mark.exhaustive
 def test_the_card_of_a_checkpoint_names_the_rate_from_before_an_edit(ppo, quick_rank, tmp_path):
     parent = tmp_path / "parent"
     words = [*COMMON, "train.save_every=2", "train.keep_checkpoints=2"]
@@ -172,7 +175,7 @@ def test_the_card_of_a_checkpoint_names_the_rate_from_before_an_edit(ppo, quick_
     assert "optim.lr went from 0.01 to 0.02 after step 2" in (checkpoint / "model/README.md").read_text()
 
 
-@pytest.mark.exhaustive_cases("0.5.0-*", "0.6.0-*")
+@pytest.mark.exhaustive_cases("0.5.0-*", "0.6.0-*", "*-grpo")
 @pytest.mark.parametrize("name", ["ppo", "grpo"])
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.9.0"])
 def test_a_checkpoint_of_a_release(release, name, quick_rank, tmp_path, monkeypatch):

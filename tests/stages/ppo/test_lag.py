@@ -102,6 +102,7 @@ def count_engine_calls(ranks, run_dir, words, always_opens):
     return [woken.call_count, opened.call_count]
 
 
+@pytest.mark.exhaustive
 def test_a_finished_batch_needs_no_engine(ppo, run_on_ranks, tmp_path):
     options = [*VARIED, *GRPO, "ppo.lag=2", "generation.batch_size=24", "generation.stop=[a]", "train.eval_every=0"]
     words = ppo.words(*options, "ppo.num_iterations=5")
@@ -126,6 +127,7 @@ REPLACING = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", REPLACING)
+@pytest.mark.exhaustive_cases("discard_*")
 def test_replaced_responses_resume_bitwise(name, ppo, tmp_path):
     rare = function(tmp_path / "rare.py", "float('k' in response[:6])")
     words = [*VARIED, *REPLACING[name], f"reward.sources=[{rare}]", "generation.stop=[a]", "ppo.lag=2"]
@@ -139,6 +141,7 @@ def test_replaced_responses_resume_bitwise(name, ppo, tmp_path):
     assert_same_run(tmp_path / "whole", tmp_path / "cut", "model")
 
 
+@pytest.mark.exhaustive
 def test_dynamic_sampling_takes_the_prompts_in_order(ppo, tmp_path):
     """The reward is equal within the groups of some prompts, so the same ones are replaced with any lag."""
     (tmp_path / "reward.py").write_text(
@@ -179,6 +182,7 @@ def tools(root):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_episodes_prefill_each_token_once(ppo, tools, tmp_path):
     ppo.run(tmp_path / "run", *tools, "ppo.num_iterations=1", "ppo.rollout_batch_size=16")
     (line,) = lines(tmp_path / "run")
@@ -210,6 +214,7 @@ def test_an_episode_whose_environment_has_changed_starts_again(ppo, tools, tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_each_prompt_is_trained_once_across_a_kill_with_vllm_and_other_ranks(ppo, tools, python, tmp_path):
     words = [*tools, "environment.max_turns=3", "ppo.num_iterations=4"]
     vllm = ["generation.engine=vllm", f"generation.vllm.python={python}", "ppo.lag=2"]
@@ -236,6 +241,7 @@ def run_with_sleeping_vllm(ranks, run_dir, words):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_vllm_wakes_once_for_all_turns_discards_and_rounds(ppo, tools, run_on_ranks, tmp_path):
     words = [*tools, "environment.max_turns=2", "ppo.num_iterations=2", "ppo.lag=1", "ppo.drop_equal_groups=1"]
     words += ["reward.sources=[{type: environment}]"]

@@ -74,7 +74,7 @@ def test_four_and_four_iterations_are_eight(ppo, tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive_cases("zero3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["full", "lora", pytest.param("zero3", marks=pytest.mark.distributed)])
 def test_a_branch_begins_where_its_parent_ended(ppo, tmp_path, kind):
     options = [*SMALL, *ADAPTIVE, "optim.schedule=constant", "optim.warmup_ratio=0", "optim.lr=0.01"]
@@ -101,6 +101,7 @@ def test_a_branch_begins_where_its_parent_ended(ppo, tmp_path, kind):
         assert prompts(branch) == prompts(parent)[8:]
 
 
+@pytest.mark.exhaustive
 def test_the_proportional_coefficient_follows_the_kl_through_an_extension_and_a_branch(ppo, tmp_path):
     options = [*SMALL, "ppo.kl_controller=proportional", "optim.schedule=constant", "optim.warmup_ratio=0"]
     options += ["optim.lr=0.1", "ppo.ppo_epochs=4", "generation.max_new_tokens=20"]
@@ -114,6 +115,7 @@ def test_the_proportional_coefficient_follows_the_kl_through_an_extension_and_a_
     assert min(expected[2], expected[4]) > 0.05, "at the extension and at the branch"
 
 
+@pytest.mark.exhaustive
 def test_a_branch_takes_the_settings_of_its_parent(ppo, tmp_path, capsys):
     parent, branch = tmp_path / "parent", tmp_path / "branch"
     options = [*SMALL, "ppo.num_iterations=1", "ppo.kl_coef=0", "optim.lr=0.02", "data.validation_split_percentage=0"]
@@ -154,6 +156,7 @@ def run_with_little_room(ranks, **case):
         return run(ranks, **case)
 
 
+@pytest.mark.exhaustive
 def test_a_full_disk_costs_only_the_final_state(ppo, tmp_path, run_on_ranks):
     run_dir = tmp_path / "run"
     words = ppo.words(*SMALL, "ppo.num_iterations=1", "ppo.result=best")

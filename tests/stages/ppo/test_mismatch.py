@@ -74,6 +74,7 @@ def experts(tmp_path_factory, run_on_ranks):
     return runs
 
 
+@pytest.mark.exhaustive
 def test_a_mask_that_drops_every_stale_response_is_reported(experts, tmp_path):
     run_dir = tmp_path / "run"
     lag = ["ppo.lag=1", "generation.batch_size=64", "generation.max_new_tokens=4"]

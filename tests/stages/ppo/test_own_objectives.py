@@ -36,6 +36,7 @@ def own(tmp_path, body, decorator=""):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize(("world_size", "options"), [(1, ("ppo.lag=1", "ppo.loss_average=responses")), (2, ())])
+@pytest.mark.exhaustive
 def test_restated_functions_give_the_builtin_run_and_resume(ppo, files, tmp_path, world_size, options):
     sparse = function(tmp_path / "sparse.py", "float(len(response) % 5 == 0)")
     options = (*GRPO, *options, f"reward.sources=[{sparse}]", "optim.lr=0.01", "train.save_every=1")
@@ -55,6 +56,7 @@ def test_restated_functions_give_the_builtin_run_and_resume(ppo, files, tmp_path
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_an_entropy_bonus_trains_without_any_advantage_also_on_split_rows(ppo, files, tmp_path):
     constant = function(tmp_path / "constant.py", "1.0")
     options = (*GRPO, f"reward.sources=[{constant}]", "ppo.num_iterations=1", "optim.weight_decay=0")
@@ -72,6 +74,7 @@ def test_an_entropy_bonus_trains_without_any_advantage_also_on_split_rows(ppo, f
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_an_estimator_gets_a_critic_if_one_is_named(ppo, tmp_path):
     body = "return batch.token_rewards.double().flip(1).cumsum(1).flip(1) - batch.values"  # GAE at gamma = lambda = 1
     options = ("ppo.num_iterations=2", "ppo.critic=policy", "data.validation_split_percentage=0")
@@ -177,6 +180,7 @@ def test_a_sample_for_the_reference_needs_a_loss_that_does_without_it(files):
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_equal_rewards_raise_no_alarm_if_the_estimator_learns_from_them(ppo, tmp_path):
     constant = function(tmp_path / "constant.py", "1.0")
     options = (*GRPO, f"reward.sources=[{constant}]", "ppo.num_iterations=1")

@@ -103,6 +103,7 @@ def test_the_run_directory(learnt: Path) -> None:
     assert [parent["role"] for parent in manifest["parents"]] == ["policy", "reward"]
 
 
+@pytest.mark.exhaustive
 def test_a_policy_learns_from_a_teacher_alone(ppo: Runs, learnt: Path, tmp_path: Path) -> None:
     """From the one above, whose start was the same."""
     words = ["method=distill", f"ppo.ref={learnt}", "reward.sources=[]", "ppo.num_iterations=8", "optim.lr=0.01"]
@@ -123,6 +124,7 @@ def test_a_reward_finds_its_column_where_no_prompts_are_held_out(ppo: Runs, tmp_
 
 
 @pytest.mark.parametrize(("trained", "shared"), [(range(2, 9), "2 of 4"), (range(4, 9), None)])
+@pytest.mark.exhaustive_cases("*None")
 def test_the_pretraining_text_is_dropped_from_the_tax_text(ppo, tmp_path, capsys, trained, shared):
     for name, numbers in {"tax": range(6), "ptx": trained}.items():
         texts = [json.dumps({"text": f"the king sees the rose {i}"}) + "\n" for i in numbers]
@@ -222,6 +224,7 @@ def test_cut_in_every_phase_it_ends_with_the_same_weights(ppo: Runs, tmp_path: P
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_an_alarm_stops_and_hands_over_the_best_policy(ppo: Runs, tmp_path: Path) -> None:
     metrics = ppo.run(
         tmp_path, "ppo.num_iterations=9", "train.eval_every=1", "ppo.alarms.action=stop", "ppo.alarms.window=1",

@@ -109,7 +109,7 @@ def solve(ranks: Ranks, advantage: str, lag: int) -> tuple[float, float, float]:
 @pytest.mark.distributed
 @pytest.mark.parametrize("lag", [0, 2])
 @pytest.mark.parametrize("advantage", ["gae", "rloo"])
-@pytest.mark.exhaustive_cases("gae-2", "rloo-0")
+@pytest.mark.exhaustive
 def test_the_optimum_is_reached(run_on_ranks: Any, advantage: str, lag: int) -> None:
     """With the KL penalty in the reward every estimator should: at the optimum score − β KL is the same for all
     answers, so what compares answers is zero there, and near it each pair of answers is pushed in the right direction.

@@ -206,7 +206,7 @@ def assert_same_gradients(results, expected):
 @pytest.mark.distributed
 @pytest.mark.parametrize("kind", ["llama", "lora"])
 @pytest.mark.parametrize(("world", "stage"), [(1, 2), (1, 3), (2, 2), (2, 3)])
-@pytest.mark.exhaustive_cases("1-3-*")
+@pytest.mark.exhaustive_cases("1-3-*", "1-2-lora", "2-2-*", "2-3-llama")
 def test_one_step_has_the_gradient_of_the_plain_computation(run_on_ranks, world, stage, kind):
     options = {"kind": kind, "stage": stage, "checkpointing": stage == 3}
     results = run_on_ranks(world, "tests.stages.ppo.test_ppo_savings:update", **options)
@@ -232,6 +232,7 @@ def test_one_step_has_the_gradient_of_the_plain_computation(run_on_ranks, world,
         ({"num_mini_batches": 2, "kl_coef": 0.5, "kl_in": "loss", "kl_estimator": "k3", "lag": 1}, 16, 16),
     ],
 )
+@pytest.mark.exhaustive_cases("options1-*")
 def test_later_steps_still_compare_with_the_policy_that_generated(run_on_ranks, options, trained, reference):
     results = run_on_ranks(2, "tests.stages.ppo.test_ppo_savings:update", kind="llama", **options)
     assert_same_gradients(results, plain_update("llama", **options)[0])
@@ -327,6 +328,7 @@ def test_a_router_loss_needs_every_response_as_a_sequence_of_its_own(run_on_rank
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_a_resumed_grpo_run_repeats_the_uninterrupted_one_bit_for_bit(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     words = [
@@ -383,6 +385,7 @@ REGULARIZED = """def regularized(batch):
         (2, {"stage": 3, "lag": 1, "loss_average": "responses", "num_mini_batches": 16}),  # one rank is always idle
     ],
 )
+@pytest.mark.exhaustive_cases("2-*")
 def test_a_users_loss_is_weighted_by_the_loop_and_gets_every_response(run_on_ranks, tmp_path, world, options):
     (tmp_path / "own.py").write_text(REGULARIZED)
     options = options | {"kind": "llama", "loss": f"{tmp_path}/own.py:regularized"}

@@ -228,6 +228,7 @@ def text_loss(policy: Any, config: PpoConfig, number: int) -> Tensor:
         (2, 3, 1, {"samples_per_prompt": 6, "tokens": 40}),  # a critic shares prompts, too
     ],
 )
+@pytest.mark.exhaustive_cases("2-3-2-*", "2-2-*", "*-settings4")
 def test_every_layout_trains_as_one_response_after_the_other(
     run_on_ranks: Any, world: int, stage: int, micro: int, settings: dict[str, Any]
 ) -> None:

@@ -77,6 +77,7 @@ def whole(raft, tmp_path_factory):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_spaced_checkpoints_resume_bitwise_and_have_moments_only_during_training(raft, whole, tmp_path):
     run_dir = tmp_path / "run"
     ((saved, written),) = start(raft, run_dir, phase="tune", iteration=3, how="kill")
@@ -93,6 +94,7 @@ def test_spaced_checkpoints_resume_bitwise_and_have_moments_only_during_training
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_longer_schedule_does_not_reuse_the_responses_of_a_lost_policy(raft, tmp_path):
     words = ("raft.optimizer=continue", "optim.schedule=linear", "optim.lr=0.02", "train.save_every=0")
     raft.run(tmp_path / "whole", *words, "raft.num_iterations=4")
@@ -106,6 +108,7 @@ def test_a_longer_schedule_does_not_reuse_the_responses_of_a_lost_policy(raft, t
 
 @pytest.mark.slow
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_ranks_agree_on_checkpoints_and_join_their_held_weights(raft, tmp_path):
     words = ("raft.num_iterations=2", "deepspeed=zero3", "model.dtype=bf16", "raft.keep_models=true")
     run_dir = tmp_path / "run"

@@ -97,6 +97,7 @@ def test_easy_added_pairs_do_not_flatter_the_cross_validation():
     assert accuracies == pytest.approx([0.75, 0.5], abs=0.07)
 
 
+@pytest.mark.exhaustive
 def test_the_verdict_advises_it_and_the_probes_then_pass(train, policy, tmp_path, capfd):
     draw = random.Random(0)
     rows = [[" ".join(sentence(draw) for _ in range(count)) for count in (1, 2, 1)] for _ in range(160)]

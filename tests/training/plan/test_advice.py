@@ -113,6 +113,7 @@ def suggested(line):
         (f"raft {RL} lora=r16 generation.batch_size=256", 30, "generation.batch_size=auto"),
     ],
 )
+@pytest.mark.exhaustive_cases("command[1246]-*", "command1[01]-*", "*stage=1-*")
 def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, monkeypatch):
     if isinstance(gib, str):
         gib = just_enough(planned, f"{command} {gib}")
@@ -177,6 +178,7 @@ def test_the_plan_has_the_precision_of_this_nodes_gpus(planned, small_node):
 
 
 @pytest.mark.parametrize("command", [f"{SFT} data.max_length=64", f"grpo {RL} generation.max_new_tokens=64"])
+@pytest.mark.exhaustive_cases("command1")
 def test_lora_is_named_only_if_it_fits(planned, small_node, command):
     command += " launch.num_processes=1"
     assert "lora=r16 fits" in complaint(planned(command, 15))
@@ -202,6 +204,7 @@ def test_without_a_gpu_each_usual_size_has_a_line(planned):
 
 
 @pytest.mark.parametrize("engine", ["own", "vllm"])
+@pytest.mark.exhaustive_cases("vllm")
 def test_a_smaller_gpu_has_its_responses_at_a_time_and_its_relative_time(planned, engine):
     command = f"grpo {RL} generation.engine={engine} ppo.rollout_batch_size=8192"
     forecasts = []

@@ -70,6 +70,7 @@ def measure_run(ranks, run_dir, **arguments):
         f"raft {RAFT} data.num_held_out=0 raft.keep_models=true",
     ],
 )
+@pytest.mark.exhaustive_cases("sft train.max_steps=4", "sft train.save_every=100*", "dpo*", "command7")
 def test_runs_write_what_was_planned(runs, run_on_ranks, tmp_path, command):
     stage, *options = command.split()
     arguments = {"stage": stage, "run_dir": str(tmp_path / "run"), "words": runs.words(stage, *options)}
@@ -99,6 +100,7 @@ def run_with_free_space(ranks, free, **arguments):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("stage", ["sft", "grpo"])
+@pytest.mark.exhaustive_cases("grpo")
 def test_a_run_starts_exactly_if_its_result_fits(runs, run_on_ranks, tmp_path, stage):
     run_dir = tmp_path / "run"
     size = tensor_bytes(runs.source)
@@ -145,6 +147,7 @@ def test_a_resumed_run_counts_the_files_that_it_replaces(tmp_path, monkeypatch, 
 
 
 @pytest.mark.parametrize("stage", ["rm", "ppo"])
+@pytest.mark.exhaustive_cases("ppo")
 def test_a_dry_run_rejects_only_a_run_that_would_train_on_this_node(runs, tmp_path, monkeypatch, capsys, stage):
     run_dir = tmp_path / "runs/new"
     config = compose_stage(stage, runs.words(stage, runs.held_out, f"run_dir={run_dir}")).config

@@ -92,6 +92,7 @@ def check(folder, model, recipe, gpu, *words):
         ),
     ],
 )
+@pytest.mark.exhaustive_cases("model1-*", "model3-*")
 def test_a_plan_that_cannot_fit_is_rejected(tmp_path, model, recipe, gpu, words, key, advice):
     with pytest.raises(ConfigError) as raised:
         check(tmp_path, model, recipe, gpu, *words)
@@ -170,6 +171,7 @@ def test_the_cache_grows_as_transformers_does(name):
         ("sft/llama3_8b_128k", 2, (*VARIANTS["sft/llama3_8b_128k"][0], "model.gradient_checkpointing=true")),
     ],
 )
+@pytest.mark.exhaustive_cases("dpo/*", "sft/*")
 def test_each_phase_takes_what_the_dry_run_says(recipe, num_blocks, overrides):
     """With the first blocks; `python -m tests.support.simulated_runs` runs all of them."""
     model, size = RECIPES[recipe]
@@ -187,6 +189,7 @@ def test_each_phase_takes_what_the_dry_run_says(recipe, num_blocks, overrides):
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.parametrize(("gib", "group"), [(24, "zero2"), (20, "zero3_offload")])
+@pytest.mark.exhaustive
 def test_ppo_stays_within_the_gpu_that_it_was_planned_for(gib, group):
     """With two blocks; `python -m tests.support.simulated_plans` runs all of them, in every stage."""
     model = copy.deepcopy(LLAMA3_1_8B)

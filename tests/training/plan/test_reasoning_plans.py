@@ -48,6 +48,7 @@ def test_sft_keeps_rows_of_24000_tokens_whole(dry_run):
     ("options", "gib", "limit"),
     [([], 80, 32768), ([], 20, 8192), (["data.chat_template_kwargs={enable_thinking: false}"], 80, None)],
 )
+@pytest.mark.exhaustive
 def test_grpo_plans_for_the_longest_reasoning_that_fits(dry_run, options, gib, limit):
     rows = [{"prompt": f"{n} + 1?", "reference": str(n + 1)} for n in range(128)]
     shown = dry_run("grpo", rows, "reward.sources=[{type: math}]", *options, gib=gib)

@@ -70,6 +70,7 @@ def recomputation_of(choice):
 
 
 @pytest.mark.parametrize(("value", "is_by_pass"), [("null", True), ("auto", True), ("true", False), ("0.5", False)])
+@pytest.mark.exhaustive_cases("null-*", "true-*")
 def test_only_a_chosen_value_varies_by_pass(tmp_path, value, is_by_pass):
     choice = plan_ppo(tmp_path, 80, f"model.gradient_checkpointing={value}")
     planned = recomputation_of(choice)
@@ -79,6 +80,7 @@ def test_only_a_chosen_value_varies_by_pass(tmp_path, value, is_by_pass):
         assert planned.fraction_for(600) == 0 < planned.fraction_for(9216)
 
 
+@pytest.mark.exhaustive
 def test_short_passes_fit_the_gpu_even_if_the_largest_does_not(tmp_path):
     """Such a run only warns, because its responses may never get that long."""
     choice = plan_ppo(tmp_path, 40, "generation.max_new_tokens=16384", "train.micro_batch_size=8")
@@ -94,6 +96,7 @@ def test_short_passes_fit_the_gpu_even_if_the_largest_does_not(tmp_path):
 
 
 @pytest.mark.parametrize("phase", [TRAINING, TRIAL])
+@pytest.mark.exhaustive_cases("training")
 def test_the_last_plan_recomputes_alike_in_every_pass(tmp_path, phase):
     fixed = ["train.micro_batch_size=8", "deepspeed=zero3", "model.tiled_mlp=true", "ppo.frozen=offload"]
     fixed += ["lora=r16", "generation.max_new_tokens=16384"]
@@ -137,6 +140,7 @@ def simulate_passes(stage, gib, *overrides):
         ("ppo", 32, ["deepspeed=zero3", "train.micro_batch_tokens=32000"]),
     ],
 )
+@pytest.mark.exhaustive_cases("ppo-*")
 def test_simulated_passes_of_every_length_stay_within_the_plan(stage, gib, overrides):
     with ProcessPoolExecutor(1, fork_context()) as pool:
         planned, of_trial, peaks = pool.submit(

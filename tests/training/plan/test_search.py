@@ -70,6 +70,7 @@ def peak(choice, phase=None):
 
 
 @pytest.mark.parametrize("command", ["ppo", "raft", "grpo generation.max_new_tokens=2048"])
+@pytest.mark.exhaustive_cases("raft", "grpo*")
 def test_an_8b_model_fits_without_options_and_offloads_only_on_small_gpus(plan_8b, command):
     for gib in (80, 40):
         choice = plan_8b(command, gib)
@@ -108,6 +109,7 @@ def test_the_users_own_deepspeed_settings_join_the_chosen_group(plan_8b):
     assert not pasted.problems
 
 
+@pytest.mark.exhaustive
 def test_offloading_needs_enough_cpu_memory(plan_8b):
     choice = plan_8b("ppo", 40, host_gib=8)
     assert choice.plan.needs.host <= 8 * GIB
@@ -115,6 +117,7 @@ def test_offloading_needs_enough_cpu_memory(plan_8b):
         check(choice, compose_stage("ppo", []).config)
 
 
+@pytest.mark.exhaustive
 def test_each_failure_frees_memory_until_no_plan_is_left(plan_8b, tmp_path):
     peaks = []
 
@@ -150,6 +153,7 @@ def fail_in(phases, choice, run_dir):
         ("ppo", REFERENCE, "train.micro_batch_tokens"),
     ],
 )
+@pytest.mark.exhaustive_cases("grpo*", "ppo-scoring-*")
 def test_a_failure_outside_of_training_only_halves_its_batch(plan_8b, tmp_path, command, phase, option):
     before = plan_8b(command, 80, run_dir=tmp_path)
     fail_in([phase], before, tmp_path)
@@ -176,6 +180,7 @@ def test_each_failure_of_vllm_leaves_more_of_the_gpu_unused(plan_8b, tmp_path, m
     assert estimate.vllm.share(20 * GIB, 100 * GIB) == (0.1 if memory == "auto" else 0.3)
 
 
+@pytest.mark.exhaustive
 def test_each_phase_has_its_own_restarts(plan_8b, tmp_path):
     phases = [GENERATION] * 4 + [SCORING] * 3 + [TRAINING]
     fail_in(phases, plan_8b("raft", 80, run_dir=tmp_path), tmp_path)
@@ -187,6 +192,7 @@ def test_each_phase_has_its_own_restarts(plan_8b, tmp_path):
 @pytest.mark.parametrize(
     ("command", "gib"), [("ppo ppo.ptx.coef=0.1 ppo.ptx.data.path=x ppo.ptx.data.max_length=8192", 80), ("raft", 40)]
 )
+@pytest.mark.exhaustive_cases("raft*")
 def test_a_pasted_plan_gives_the_same_passes(plan_8b, command, gib):
     chosen = plan_8b(command, gib)
     pasted = plan_8b(f"{command} {chosen.arguments}", gib)
@@ -220,6 +226,7 @@ def test_zero3_needs_cpu_memory_for_a_model_that_is_dequantized(quantized, tmp_p
     assert hosts[1] - hosts[0] == pytest.approx(2 * (6_738_415_616 - head), rel=1e-6), "LLaMA-7B in bf16"
 
 
+@pytest.mark.exhaustive
 def test_a_critic_is_estimated_without_the_patterns_of_the_policys_head(plan_8b):
     assert plan_8b("ppo model.trainable.mode=patterns model.trainable.patterns=[lm_head,norm]", 80).search.can_fit()
 
@@ -329,6 +336,7 @@ def count_passes(ranks, **arguments):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize(("stage", "words"), [("sft", ["data.packing=true"]), ("dpo", [])])
+@pytest.mark.exhaustive_cases("dpo-*")
 def test_runs_train_alike_with_any_budget(tmp_path, run_on_ranks, stage, words):
     runs = FamilyRuns("llama", tmp_path, run_on_ranks)
     budget = runs.words(stage, *words, *ZERO3, "train.micro_batch_tokens=1", "model.gradient_checkpointing=0.5")

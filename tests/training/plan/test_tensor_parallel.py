@@ -78,14 +78,9 @@ def seconds_by_hand(search, planned_split):
             yield needs.seconds + margin
 
 
-def grid_cases():
-    for model, stage in product(MODELS, COMMANDS):
-        is_in_ci = (model, stage) == ("Qwen3-30B-A3B", "grpo")
-        yield pytest.param(model, stage, marks=[] if is_in_ci else [pytest.mark.exhaustive])
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "stage"), list(grid_cases()))
+@pytest.mark.parametrize(("model", "stage"), list(product(MODELS, COMMANDS)))
+@pytest.mark.exhaustive
 def test_the_plan_is_as_documented_and_no_setting_by_hand_is_a_tenth_faster(model, stage, tmp_path):
     search, plan = plan_stage(tmp_path, MODELS[model], stage)
     assert fits(plan.needs)

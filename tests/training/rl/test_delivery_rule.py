@@ -123,6 +123,8 @@ BROKEN = {
     "one noisy KL": Job(kls=(0, 26, 31, 28, 28), alarms="kl_budget"),
 }
 JOBS = HEALTHY | BROKEN
+TYPICAL = ("varied prose", "JSON", "a noisy plateau", "loops", "two words", "a runaway KL", "a peak", "divergence")
+VARIANTS = [name for name in JOBS if name not in TYPICAL]
 
 
 def response_of(text):
@@ -158,6 +160,7 @@ def replay(job, stage="ppo", parts=lambda rewards: [rewards], **options):
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
 @pytest.mark.parametrize("name", JOBS)
+@pytest.mark.exhaustive_cases(*(f"{name}-raft" for name in VARIANTS))
 def test_the_result_its_gain_and_its_warnings(name, stage):
     job = JOBS[name]
     outcome, monitor = replay(job, stage)
@@ -194,6 +197,7 @@ def test_only_the_kl_at_the_temperature_of_training_decides(evaluated, trained, 
 
 
 @pytest.mark.parametrize("name", JOBS)
+@pytest.mark.exhaustive_cases(*VARIANTS)
 def test_typing_the_default_limits_changes_no_choice_and_no_alarm(name):
     limits = {"kl_budget": 30, "repetition_rise": 0.25, "blank_rise": 0.25, "ended_drop": 0.25}
     limits |= {"overlap_rise": 0.75, "length_drop": 0.75, "separator_drop": 0}
@@ -228,6 +232,7 @@ def test_the_alarm_of_a_sign_follows_its_limit(limit, warns):
 
 
 @pytest.mark.parametrize("name", JOBS)
+@pytest.mark.exhaustive_cases(*VARIANTS)
 def test_splitting_scaling_or_shifting_the_reward_keeps_the_choice(name):
     job = JOBS[name]
     for parts in (
@@ -268,6 +273,7 @@ COLLAPSES = {
 
 @pytest.mark.parametrize("options", [{}, {"result": "last"}, {"alarms": {"action": "stop"}}, {"ema": 0.9}], ids=str)
 @pytest.mark.parametrize("name", COLLAPSES)
+@pytest.mark.exhaustive_cases("blanks-{'*", "no end-{'*", "one *-{'*")
 def test_a_collapsed_policy_is_never_the_result_of_a_successful_run(name, options):
     for onset in (1, 2, 4):
         for gains in ((0, 1, 2, 3, 4), (0, -0.1, -0.2, -0.1, -0.1)):

@@ -96,6 +96,7 @@ def run_late(ranks, run_dir, words, stage="ppo"):
 
 
 @pytest.mark.parametrize(("name", "num_ranks"), [("http", 2), ("grades", 2), ("ranking", 1)])
+@pytest.mark.exhaustive_cases("grades-*", "ranking-*")
 def test_scoring_starts_early_with_the_same_result(name, num_ranks, ppo, run_on_ranks, tmp_path):
     options, answer = SOURCES[name]
     server = Server()
@@ -188,6 +189,7 @@ def test_the_lowest_part_goes_first_and_survives_the_failure_of_a_later_one():
     assert calls == [["ccc"], ["a", "bb"], ["broken", "e"]]
 
 
+@pytest.mark.exhaustive
 def test_raft_scores_while_it_generates_with_the_same_result(raft, run_on_ranks, tmp_path):
     """Also after a kill between two stored parts, when later ones have been scored already."""
     server = Server()
@@ -233,6 +235,7 @@ def run_marking_passes(ranks, run_dir, words, marker):
         rl_cases.run(ranks, "ppo", run_dir, words)
 
 
+@pytest.mark.exhaustive
 def test_the_reference_and_the_critic_run_while_a_server_scores(ppo, run_on_ranks, tmp_path):
     marker = str(tmp_path / "measured")
     server = Server()

@@ -146,6 +146,7 @@ def log_ratios(tokens, ours, theirs):
         pytest.param((*ZERO3, "train.sequence_parallel=2"), 2, marks=pytest.mark.distributed),
     ],
 )
+@pytest.mark.exhaustive_cases("*-2")
 def test_ppo_penalizes_the_ratio_of_ending_at_all(run, root, settings, ranks):
     _, before, step = run("ppo", *PPO, *settings, ranks=ranks)
     student, tokens, ours, theirs = dense_logits(root)

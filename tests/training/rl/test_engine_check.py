@@ -213,6 +213,7 @@ def assert_failure(run_dir, engine, policy, exchanges):
 
 
 @pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.exhaustive_cases("grpo")
 def test_a_wrong_built_in_engine_fails_the_run(run, runs, tmp_path, stage):
     exchanges, _ = run(stage, is_broken=True)
     assert_failure(tmp_path / "run", "the built-in engine", runs.policy, exchanges)
@@ -227,6 +228,7 @@ def test_a_wrong_built_in_engine_fails_the_run(run, runs, tmp_path, stage):
         ("distill", "generation.top_k=1 distill.temperature=2"),
     ],
 )
+@pytest.mark.exhaustive_cases("raft-*", "distill-*")
 def test_a_healthy_built_in_engine_raises_none(run, tmp_path, stage, options):
     run(stage, *options.split())
     gaps = [line[METRIC] for line in lines(tmp_path / "run") if METRIC in line]
@@ -247,6 +249,7 @@ def cut_with_a_wrong_engine(ranks, **case):
 
 
 @pytest.mark.parametrize("phase", ["score", "tune"])
+@pytest.mark.exhaustive_cases("score")
 def test_raft_judges_stored_responses_by_the_engine_that_generated_them(runs, run_on_ranks, tmp_path, phase):
     run_dir = tmp_path / "run"
     options = ["raft.num_iterations=2", "raft.min_reward=null", "data.validation_split_percentage=0"]
@@ -277,6 +280,7 @@ def test_a_wrong_vllm_raises_the_alarm_despite_a_filter(run, runs, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_filters_of_a_healthy_vllm_raise_none(run, runs, python, tmp_path):
     exchanges, _ = run("grpo", "generation.engine=vllm", f"generation.vllm.python={python}", "generation.top_k=2")
     top_k = TopKLogitsWarper(2)

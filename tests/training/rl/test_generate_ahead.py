@@ -111,6 +111,7 @@ def responses(run_dir):
     [("ppo", [*GRPO, *RUNNING, DISCARD, "ppo.drop_equal_groups=1"]), ("ppo", [*LAG, "optim.lr=1e-30"]), ("raft", [])],
     ids=["replacing", "lag", "raft"],
 )
+@pytest.mark.exhaustive_cases("replacing", "raft")
 def test_two_ranks_get_the_results_of_separate_generations(run, options, tmp_path):
     separate = run("separate", *options, ALWAYS, is_separate=True)
     together = run("together", *options, ALWAYS, ranks=2)
@@ -137,6 +138,7 @@ def test_two_ranks_get_the_results_of_separate_generations(run, options, tmp_pat
     [("ppo", GRPO, "stop"), ("ppo", [*LAG, ALWAYS], "stop"), ("raft", [], "kill")],
     ids=["on_change", "lag", "raft"],
 )
+@pytest.mark.exhaustive
 def test_a_run_that_is_cut_after_an_evaluation_resumes_bitwise(run, options, how, stage, tmp_path):
     run("whole", *options, is_sensitive=True)
     assert "eval_reward" in lines(tmp_path / "whole")[0]
@@ -147,6 +149,7 @@ def test_a_run_that_is_cut_after_an_evaluation_resumes_bitwise(run, options, how
 
 
 @pytest.mark.parametrize("stage", ["ppo"])
+@pytest.mark.exhaustive
 def test_an_extended_run_trains_as_if_it_had_not_ended_with_an_evaluation(run, tmp_path):
     options = [*GRPO, "train.eval_every=2", "optim.schedule=constant", "optim.warmup_ratio=0", "train.save_every=0"]
     options.append("ppo.keep_final_state=true")
@@ -157,6 +160,7 @@ def test_an_extended_run_trains_as_if_it_had_not_ended_with_an_evaluation(run, t
 
 
 @pytest.mark.parametrize("is_separate", [False, True])
+@pytest.mark.exhaustive
 def test_the_time_left_omits_the_first_evaluation(is_separate, run_on_ranks, tmp_path):
     words = Runs("ppo", tmp_path, run_on_ranks, num_held_out=4).words(*GRPO, "logging.progress=lines")
     case = {"stage": "ppo", "run_dir": str(tmp_path / "run"), "words": words, "is_separate": is_separate}
@@ -180,6 +184,7 @@ def test_an_evaluation_that_stops_the_run_discards_the_batch(run, tmp_path):
     assert not list(tmp_path.glob("run/samples/*iteration_02"))
 
 
+@pytest.mark.exhaustive
 def test_a_reward_that_fails_in_the_first_evaluation_can_be_corrected(run_on_ranks, tmp_path):
     raft = Runs("raft", tmp_path, run_on_ranks, num_held_out=4)
     run_dir = tmp_path / "run"
@@ -191,6 +196,7 @@ def test_a_reward_that_fails_in_the_first_evaluation_can_be_corrected(run_on_ran
 
 
 @pytest.mark.parametrize("phase", ["publish", "tune"])
+@pytest.mark.exhaustive_cases("publish")
 def test_a_failed_first_evaluation_keeps_the_responses_of_an_earlier_start(phase, run_on_ranks, tmp_path):
     raft = Runs("raft", tmp_path, run_on_ranks, num_held_out=4)
     run_dir = tmp_path / "run"

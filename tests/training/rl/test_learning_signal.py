@@ -86,6 +86,7 @@ def test_an_alarm_waits_for_enough_responses(iteration, episodes, planned, due):
 
 
 @pytest.mark.parametrize(("stage", "more"), [("ppo", ["ppo.advantage=grpo", "ppo.ppo_epochs=1"]), ("raft", [])])
+@pytest.mark.exhaustive_cases("raft-*")
 def test_a_run_reports_it_once_also_across_a_resume(stage, more, run_on_ranks, tmp_path):
     runs = Runs(stage, tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"

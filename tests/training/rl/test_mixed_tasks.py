@@ -74,6 +74,7 @@ def test_evaluate_and_score_agree_on_the_rows_of_a_judge(ppo, run_on_ranks, tmp_
         assert None not in [row["score"] for row in rows(path)]
 
 
+@pytest.mark.exhaustive
 def test_a_mixed_run_is_evaluated_on_one_task(ppo, run_on_ranks, tmp_path):
     sources = f"reward.sources=[{{type: math, where: {{task: a}}}}, {{path: {ppo.reward}, where: {{task: b}}}}]"
     run_dir = tmp_path / "run"

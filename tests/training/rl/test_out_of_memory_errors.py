@@ -65,6 +65,7 @@ def test_handing_over_to_vllm_counts_as_generation():
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("place", PLACES)
+@pytest.mark.exhaustive_cases("reward_model", "function", "reference")
 def test_no_collective_follows_the_error(place, words, run_on_ranks, tmp_path):
     if place == "reference":  # one that is named is probed before anything is scored
         words = [*words, *(word.replace("model.path", "ppo.ref") for word in words if word.startswith("model.path"))]

@@ -64,6 +64,7 @@ def test_full_models_as_transformers_reads_them(run_on_ranks: Any, tmp_path: Pat
 
 
 @pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.exhaustive_cases("False")
 def test_saved_models_are_what_was_trained(run_on_ranks: Any, tmp_path: Path, lora: bool) -> None:
     """The last policy, the average of its weights, and the critic."""
     model = tiny_model("gpt2", tie=True)
@@ -191,6 +192,7 @@ def test_tokenizers_are_compared_again_only_after_a_change(made: Path) -> None:
 
 
 @pytest.mark.parametrize("hydra", [False, True])
+@pytest.mark.exhaustive_cases("False")
 def test_weights_take_what_the_estimate_says(run_on_ranks: Any, made: Path, tmp_path: Path, hydra: bool) -> None:
     """With sharing=hydra the base is there once; else there are four models."""
     config = ppo_config(made / "sft", [{"path": str(made / ("lora" if hydra else "rm"))}], **(HYDRA if hydra else {}))

@@ -60,6 +60,7 @@ def responses(run_dir):
     return {file.name: [(row["prompt"], row["response"]) for row in rows(file)] for file in files}
 
 
+@pytest.mark.exhaustive
 def test_two_ranks_that_preempt_get_the_results_of_one_with_a_fixed_cache(runs, tmp_path):
     runs.run(tmp_path / "fixed", *OPTIONS)
     preempt_on_two_ranks(runs, tmp_path / "preempted")
@@ -69,6 +70,7 @@ def test_two_ranks_that_preempt_get_the_results_of_one_with_a_fixed_cache(runs, 
             assert line[name] == pytest.approx(expected[name], abs=1e-3), name
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_preempts_responses_in_flight_resumes_bitwise(runs, tmp_path):
     preempt_on_two_ranks(runs, tmp_path / "whole", "ppo.lag=2")
     assert lines(tmp_path / "whole")[1]["rollout/max_lag"]

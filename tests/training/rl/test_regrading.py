@@ -63,6 +63,7 @@ def keeping_earlier_parts(ranks, **arguments):
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.exhaustive_cases("ppo")
 def test_a_regraded_run_evaluates_again_once_and_keeps_its_best_weights(stage, project, words):
     run_dir = project.run(stage, *words, f"{stage}.num_iterations=2", function=f"{__name__}:with_earlier_function")
     assert saved_state(max(run_dir.glob("checkpoints/step_*")))["best_step"] == 1
@@ -86,6 +87,7 @@ def test_a_regraded_run_evaluates_again_once_and_keeps_its_best_weights(stage, p
     assert read_runs([run_dir])[0].comparable_from == 2
 
 
+@pytest.mark.exhaustive
 def test_the_version_of_an_unused_type_changes_nothing(project, words):
     run_dir = project.run("ppo", *words, function=f"{__name__}:with_earlier_math")
     project.run("ppo", *words, "ppo.num_iterations=2")

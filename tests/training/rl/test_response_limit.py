@@ -205,6 +205,7 @@ def overrides(tmp_path):
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_a_resumed_run_on_two_ranks_keeps_what_it_measured(tmp_path, run_on_ranks, overrides):
     run_dir = tmp_path / "raft"
     overrides += [f"model.path={write_policy(tmp_path / 'policy', 8)}", "raft.num_iterations=2", "raft.batch_size=2"]
@@ -228,6 +229,7 @@ def test_a_resumed_run_on_two_ranks_keeps_what_it_measured(tmp_path, run_on_rank
         (8, [f"{LIMIT}=22", "ppo.overlong_tokens=2"], {"ppo.missing_eos": "none"}),
     ],
 )
+@pytest.mark.exhaustive_cases("1000000*", "*options3*")
 def test_truncation_is_penalized_only_if_most_responses_end(
     tmp_path, run_on_ranks, overrides, mean_length, options, derived
 ):
@@ -253,6 +255,7 @@ def test_truncation_is_penalized_only_if_most_responses_end(
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_a_policys_result_depends_on_no_other_policy(tmp_path, run_on_ranks):
     brief = str(write_policy(tmp_path / "brief", 8, 512, opening=""))
     thinker = str(write_policy(tmp_path / "thinker", 1e6, 700, opening="<think>"))

@@ -23,6 +23,7 @@ def server():
     return server
 
 
+@pytest.mark.exhaustive
 def test_grpo_raises_a_judges_reward_and_pays_once_after_a_kill(server, run_on_ranks, tmp_path):
     ppo = Runs("ppo", tmp_path, run_on_ranks)
     words = [
@@ -112,7 +113,7 @@ def score(completions, log_metric, **kwargs):
 
 
 @pytest.mark.parametrize(("how", "phase"), [("stop", "score"), ("kill", "score"), ("stop", "tune"), ("kill", "tune")])
-@pytest.mark.exhaustive_cases("stop-score", "kill-tune")
+@pytest.mark.exhaustive_cases("stop-score", "kill-tune", "stop-tune")
 def test_raft_keeps_the_statistics_of_stored_scores(how, phase, run_on_ranks, tmp_path):
     """16 responses are scored in parts of 4, and the function abstains once in each."""
     (tmp_path / "counting.py").write_text(COUNTING)

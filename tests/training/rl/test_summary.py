@@ -20,6 +20,7 @@ from tests.support.rl_cases import Runs, function, rows, said
 
 
 @pytest.mark.parametrize(("stage", "num_ranks"), [("ppo", 2), ("raft", 1)])
+@pytest.mark.exhaustive_cases("ppo-*")
 def test_a_run_ends_with_the_paired_gain_of_its_result(stage, num_ranks, run_on_ranks, tmp_path):
     runs = Runs(stage, tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
@@ -38,6 +39,7 @@ def test_a_run_ends_with_the_paired_gain_of_its_result(stage, num_ranks, run_on_
     assert read_manifest(run_dir)["selection"]["measure"] == "reward"
 
 
+@pytest.mark.exhaustive
 def test_the_ranking_agrees_with_a_run_whose_responses_rank_last(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
@@ -50,6 +52,7 @@ def test_the_ranking_agrees_with_a_run_whose_responses_rank_last(run_on_ranks, t
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.exhaustive_cases("raft")
 def test_every_place_gives_the_plain_gain_although_training_ranks_truncated_responses_last(
     stage, run_on_ranks, tmp_path, capsys
 ):
@@ -88,6 +91,7 @@ def test_every_place_gives_the_plain_gain_although_training_ranks_truncated_resp
     assert [second["gain"], second["reward"] - first["reward"]] == pytest.approx([gain, gain])
 
 
+@pytest.mark.exhaustive
 def test_a_run_that_ends_below_its_start_fails_and_says_why(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
@@ -102,6 +106,7 @@ def test_a_run_that_ends_below_its_start_fails_and_says_why(run_on_ranks, tmp_pa
     assert "model/ is worse than the initial policy: eval_reward fell by 2" in read_run(run_dir, "run").failure
 
 
+@pytest.mark.exhaustive
 def test_a_resumed_run_ends_with_the_responses_of_the_policy_that_it_delivers(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
@@ -120,6 +125,7 @@ def test_a_resumed_run_ends_with_the_responses_of_the_policy_that_it_delivers(ru
     assert closing[1:4] == describe_response(run_dir, 2, 999)
 
 
+@pytest.mark.exhaustive
 def test_a_run_without_held_out_prompts_ends_with_the_lengths_of_training(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks, num_held_out=0)
     run_dir = tmp_path / "run"

@@ -37,6 +37,7 @@ def in_training(*batches):
 
 @pytest.mark.parametrize("is_binary", [False, True])
 @pytest.mark.parametrize("num_prompts", [2, 8, 64])
+@pytest.mark.exhaustive_cases("2-False", "8-*", "64-True")
 def test_chance_fails_fewer_than_one_unchanged_policy_in_200(num_prompts, is_binary):
     """The two evaluations are independent, and half of the responses end, which is the noisiest case."""
     config = config_of()

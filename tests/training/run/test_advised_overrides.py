@@ -105,6 +105,7 @@ def follow(stage, words, message):
 
 
 @pytest.mark.parametrize("command", GRPO_COMMANDS)
+@pytest.mark.exhaustive_cases("ppo", "prefix", "project")
 def test_the_advice_of_an_rl_run(command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     words = [*INPUTS, "reward.sources=[{path: org/rm}]", "ppo.rollout_batch_size=64", *GRPO_COMMANDS[command]()]

@@ -128,6 +128,7 @@ def test_a_run_that_always_got_text_keeps_it():
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_training_stops_before_an_iteration_and_continues_with_the_chosen_type(run_on_ranks, tmp_path):
     table = write_table(tmp_path / "a.csv", [["prompt", "target"], *([f"say {n}", n] for n in range(40))])
     words = [f"data.path={table}", TAKES.replace("code.py", f"{tmp_path}/code.py"), "train.save_every=1"]

@@ -60,6 +60,7 @@ def change_tokenizer(root, folder="copy"):
         ("ppo", change_template),
     ],
 )
+@pytest.mark.exhaustive_cases("*template-False", "*folder-True")
 def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, change, is_older):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     (tmp_path / "rows").mkdir()

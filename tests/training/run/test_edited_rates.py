@@ -56,6 +56,7 @@ def advised(text):
 
 @pytest.mark.parametrize("first", [[], ["optim.lr=1e-3"]], ids=["automatic", "typed"])
 @pytest.mark.parametrize("stage", ["dpo", "grpo"])
+@pytest.mark.exhaustive_cases("dpo-typed", "grpo-automatic")
 def test_the_first_command_keeps_the_run_and_its_new_rate(stage, first):
     start(stage, *INPUTS, *first)
     assert "resume=edited" in str(plan_for(compose_stage(stage, [*INPUTS, "optim.lr=1e-4"])).error)

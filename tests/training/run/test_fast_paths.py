@@ -153,6 +153,7 @@ def used_by_run(ranks, stage, run_dir, overrides):
 
 
 @pytest.mark.parametrize("stage", ["sft", "dpo", "grpo", "score"])
+@pytest.mark.exhaustive_cases("dpo", "score")
 def test_a_stage_takes_no_fast_path(stage, ppo, pairs, run_on_ranks, tmp_path):
     supervised = words_from(ppo.policy, words(pairs, train__max_steps=1, data__limit=16))
     reward = f"reward.sources=[{{path: {ppo.reward}}}]"
@@ -184,6 +185,7 @@ def be_rank_that_fails_after_a_checkpoint(run_dir, *more):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_resumes_without_fast_paths_after_a_cuda_error(ppo, forked_rank, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("tests.support.ranks._be_only_rank", be_rank_that_fails_after_a_checkpoint)
     run_dir = tmp_path / "run"

@@ -42,6 +42,7 @@ def test_the_rows_are_compared_with_the_last_finished_version(tmp_path, trained,
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("stage", ["dpo", "ppo"])
+@pytest.mark.exhaustive_cases("ppo")
 def test_a_run_stores_the_warning(tmp_path, run_on_ranks, stage):
     runs = FamilyRuns("llama", tmp_path, run_on_ranks)
     rows = [{"prompt": "a" * number, "chosen": "b", "rejected": "c"} for number in range(1, 23)]

@@ -54,6 +54,7 @@ def on_small_gpu(run_dir, max_tokens):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_failures_in_each_phase_leave_the_weights_unchanged(runs, tmp_path):
     options = ["ppo.num_iterations=4", "train.save_every=1", "train.micro_batch_size=auto", "ppo.frozen=shard"]
     options += [f"reward.sources=[{{path: {runs.run('rm', 'rm')}}}]", "data.num_held_out=0"]
@@ -101,6 +102,7 @@ def with_small_vllm(run_dir, max_fraction):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_vllm_that_cannot_wake_restarts_with_less_memory(runs, tmp_path):
     python = write_python(runs.folder / "python")
     words = runs.words("grpo", "generation.engine=vllm", f"generation.vllm.python={python}", "model.dtype=fp32")
@@ -144,6 +146,7 @@ def run_with_trial(ranks, **arguments):
         ("ppo", 2, ZERO3),
     ],
 )
+@pytest.mark.exhaustive_cases("sft-2-*", "rm-*", "dpo-*", "grpo-*")
 def test_the_trial_changes_nothing(run_on_ranks, tmp_path, stage, world_size, options):
     dropout = {"attention_dropout": 0.1} if stage == "sft" else {}
     runs = FamilyRuns("llama", tmp_path, run_on_ranks, **dropout)

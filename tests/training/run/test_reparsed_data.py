@@ -62,6 +62,7 @@ def assert_has_weights(folder, weights):
 
 
 @pytest.mark.parametrize("stage", ["sft", "rm", "dpo", "kto"])
+@pytest.mark.exhaustive_cases("dpo", "kto")
 def test_a_supervised_run_beyond_its_new_end_evaluates_again(stage, project, words):
     # Only the first candidate beats this margin.
     words += ["train.max_steps=null", "train.epochs=1", "train.early_stopping.patience=9"]
@@ -87,6 +88,7 @@ def test_a_supervised_run_beyond_its_new_end_evaluates_again(stage, project, wor
 @pytest.mark.parametrize(
     ("stage", "split"), [("rm", "data.eval_path={}"), ("ppo", "data.eval_path={}"), ("sft", "data.eval_path=null")]
 )
+@pytest.mark.exhaustive_cases("sft-*")
 def test_a_run_continues_without_evaluation_on_rows_that_it_trains_on(stage, split, project, words):
     """Its training data now has all rows of its evaluation file, or its last rows are others."""
 
@@ -150,6 +152,7 @@ def test_a_supervised_run_forgets_its_evaluations_once(project, words):
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft", "distill"])
+@pytest.mark.exhaustive_cases("raft", "distill")
 def test_an_rl_run_pairs_no_results_of_other_prompts(stage, project, words):
     (project.folder / "reward.py").write_text(
         "calls = []\n\ndef score(prompts, responses):\n"

@@ -97,6 +97,7 @@ def test_the_chunked_head_computes_with_replaced_rows(compute):
     assert_close(torch.autograd.grad(found, inputs), torch.autograd.grad(expected, inputs))
 
 
+@pytest.mark.exhaustive
 def test_lora_learns_to_stop_only_with_the_rows(tied):
     longer = (*LORA, "train.max_steps=40", "optim.schedule=constant")
     trained = tied.run("long", "sft", *longer)
@@ -110,6 +111,7 @@ def test_lora_learns_to_stop_only_with_the_rows(tied):
     assert f"`{end}`" not in (warned / "model/README.md").read_text()
 
 
+@pytest.mark.exhaustive_cases("llama")
 def test_the_adapter_is_the_same_model_for_every_reader(runs):
     run_dir = runs.run("lora", "sft", *LORA)
     peft = runs.with_adapter(run_dir / "model")
@@ -125,6 +127,7 @@ def test_the_adapter_is_the_same_model_for_every_reader(runs):
     assert_close(sent_weights(continued), sent_weights(merged))
 
 
+@pytest.mark.exhaustive_cases("llama")
 def test_a_continued_adapter_has_pefts_gradient(runs):
     first = runs.run("lora", "sft", *LORA)
     second = runs.run("continued", "sft", *LORA, f"model.path={first}")
@@ -147,11 +150,13 @@ def test_a_continued_adapter_gains_rows(tied, tmp_path):
 
 
 @pytest.mark.distributed
+@pytest.mark.exhaustive
 def test_zero3_trains_the_same_rows(runs):
     sharded = runs.run("zero3", "sft", *LORA, *ZERO3, ranks=2)
     assert_close(tensors(sharded / "model"), tensors(runs.run("lora", "sft", *LORA) / "model"), atol=2e-3, rtol=0)
 
 
+@pytest.mark.exhaustive_cases("llama")
 def test_last_layers_saves_a_plain_model_with_the_rows(runs):
     run_dir = runs.run("last", "sft", "model.trainable.mode=last_layers")
     model = runs.load(run_dir / "model")
@@ -179,6 +184,7 @@ def test_rl_rejects_a_base_that_cannot_end_and_trains_the_rows_of_an_adapter(tie
     assert not torch.equal(tensors(second / "model")[name], tensors(first / "model")[name])
 
 
+@pytest.mark.exhaustive_cases("llama")
 def test_a_reward_model_continues_the_input_rows(runs):
     second = runs.run("rm", "rm", *LORA, f"model.path={runs.run('lora', 'sft', *LORA)}")
     (name,) = (name for name in tensors(second / "model") if "trainable_tokens" in name)

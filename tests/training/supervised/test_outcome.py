@@ -117,6 +117,7 @@ def test_more_is_expected_of_a_run_that_repeats_a_few_rows(loss_before, loss_aft
     [("sft", []), ("rm", []), ("dpo", []), ("dpo", ["dpo.loss=ipo"])],
     ids=["sft", "rm", "dpo", "ipo"],
 )
+@pytest.mark.exhaustive_cases("ipo", "rm")
 def test_a_useless_run_warns_and_a_useful_one_does_not(stage, more, run):
     more = [*more, "rm.head=random" if stage == "rm" else "generation.num_prompts=0"]
     weak, shown = run(stage, "weak", *more, "train.max_steps=1", "optim.lr=1e-9", "lora=r16")
@@ -131,6 +132,7 @@ def test_a_useless_run_warns_and_a_useful_one_does_not(stage, more, run):
 
 
 @pytest.mark.parametrize(("stage", "more"), [("sft", "generation.num_prompts=0"), ("rm", "rm.head=random")])
+@pytest.mark.exhaustive_cases("rm-*")
 def test_a_diverged_run_fails_and_is_given_a_lower_rate(stage, more, run, run_on_ranks, pairs, tmp_path):
     deep = train_policy(run_on_ranks, pairs, tmp_path / "deep", num_layers=4)  # whose loss explodes at this rate
     held_out = ["data.validation_split_percentage=10", "train.eval_every=2", "train.early_stopping.patience=9"]
@@ -174,7 +176,7 @@ def test_movement_is_what_transformers_finds(run, policy, pairs):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("stage", ["sft", "dpo"])
-@pytest.mark.exhaustive_cases("sft")
+@pytest.mark.exhaustive
 def test_a_resumed_and_sharded_run_reports_the_same(stage, run):
     options = [*SAMPLES, "optim.schedule=constant", "optim.warmup_ratio=0", "lora=r16"]
     whole, expected = run(stage, "whole", *options)
@@ -193,6 +195,7 @@ def sample_lines(shown):
     return [line for line in details.splitlines() if line.startswith(("  prompt:", "  before:", "  after:"))]
 
 
+@pytest.mark.exhaustive
 def test_early_stopping_reports_the_weights_that_it_keeps(run):
     options = [*SAMPLES, "data.validation_split_percentage=25", "optim.lr=0.01", "optim.schedule=constant"]
     options += ["optim.warmup_ratio=0", "train.eval_every=1"]
@@ -206,6 +209,7 @@ def test_early_stopping_reports_the_weights_that_it_keeps(run):
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.exhaustive_cases("raft")
 def test_a_policy_that_rl_hardly_moved(stage, run_on_ranks, tmp_path):
     runs = Runs(stage, tmp_path, run_on_ranks)
     options = ["data.validation_split_percentage=0", f"{stage}.num_iterations=1", f"{stage}.kl_coef=0"]
@@ -270,6 +274,7 @@ def test_samples_are_comparable_and_leave_the_training_alone(run, pairs):
 
 
 @pytest.mark.parametrize(("limit", "warns"), [(8, True), (1, False)])
+@pytest.mark.exhaustive_cases("1-*")
 def test_dpo_that_punishes_the_end_of_a_response(limit, warns, run_on_ranks, tmp_path):
     """With a limit of one token, no response ends before training either."""
     lines = [{"prompt": f"{noun}?", "chosen": "yes " * 20, "rejected": "yes"} for noun in ("king", "rose", "storm")]

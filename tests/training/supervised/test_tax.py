@@ -89,6 +89,7 @@ def test_the_standard_error_is_that_of_a_ratio_of_sums():
     ],
     ids=["sft-best", "dpo-lora", "simpo-split", "kto-zero3"],
 )
+@pytest.mark.exhaustive_cases("simpo-split")
 def test_the_tax_is_that_of_the_saved_weights(stage, more, world_size, best_step, train, policy, pairs, text):
     usual = words_from(policy, words(pairs, train__max_steps=3, train__eval_every=1, data__limit=40))
     run_dir = train("run", [*usual, *more, f"eval.tax_path={text}"], world_size, stage=stage, best_step=best_step)
