@@ -11,9 +11,11 @@ from transformers import AutoModel, AutoModelForSequenceClassification, AutoToke
 
 from rlhf_cli.cli import main
 from rlhf_cli.data.rows import Message
+from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.stages import rm
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.rl.sources import find_critic
 from tests.support.rank_draws import SHARDED
@@ -66,6 +68,8 @@ def evaluated_scores(run_dir):
 def words(policy, pairs, tmp_path):
     held_out = write_rows(tmp_path / "held_out.jsonl", HELD_OUT)
     options = {"data__eval_path": held_out, "data__validation_split_percentage": 0, "train__max_steps": 2}
+    # With the usual epsilon, Adam turns the rounding error of a gradient near zero into a whole step.
+    options |= {"optim__eps": 1e-4, "data__limit": 32}
     return words_from(policy, rm_words(pairs, rm__pooled_head="true", rm__result="last", **options))
 
 
@@ -93,13 +97,13 @@ def test_only_the_last_response_is_pooled_where_earlier_ones_differ_too():
     assert [rows.response_length(sequence) for sequence in (0, 1)] == [3, 1]
 
 
-def test_texts_without_prompts_are_rejected(policy, tmp_path, capfd):
+def test_texts_without_prompts_are_rejected(policy, tmp_path):
     texts = write_rows(tmp_path / "texts.jsonl", [{"text": f"the cat {row}", "label": row % 2} for row in range(8)])
-    assert main(["rm", f"model.path={policy}", f"data.path={texts}", "rm.pooled_head=true", "--dry-run"]) != 0
-    assert "needs prompts and responses" in capfd.readouterr().err
+    with pytest.raises(ConfigError, match="needs prompts and responses"):
+        rm.dry_run(compose("rm", (f"model.path={policy}", f"data.path={texts}", "rm.pooled_head=true")).config, 1)
 
 
-def test_an_adapter_is_merged_and_read_by_rlhf_alone(train, words, policy, pairs, tmp_path, quick_rank, capfd):
+def test_an_adapter_is_merged_and_read_by_rlhf_alone(train, words, policy, pairs, tmp_path, quick_rank):
     adapter = train("adapter", [*words, "lora=r16"])
     assert main(["merge-lora", f"merge.adapter={adapter}", f"run_dir={tmp_path / 'merged'}"]) == 0
     merged = tmp_path / "merged/model"
@@ -128,6 +132,5 @@ def test_an_adapter_is_merged_and_read_by_rlhf_alone(train, words, policy, pairs
         assert "transformers and PEFT cannot load it" in (folder / "README.md").read_text()
         ppo = (f"model.path={policy}", f"data.path={pairs}", "lora=r16", f"reward.sources=[{{path: {folder}}}]")
         assert "has a pooled head" in find_critic(compose("ppo", ppo).config, None, str(policy)).why_not_reward
-        capfd.readouterr()
-        assert main(["rm", f"model.path={folder}", f"data.path={pairs}", "--dry-run"]) != 0
-        assert "set rm.pooled_head=true" in capfd.readouterr().err
+        with pytest.raises(ModelError, match=r"set rm\.pooled_head=true"):
+            rm.dry_run(compose("rm", (f"model.path={folder}", f"data.path={pairs}")).config, 1)
