@@ -194,7 +194,7 @@ def test_episodes_prefill_each_token_once(ppo, tools, tmp_path):
 
 @pytest.mark.slow
 def test_episodes_in_flight_rebuild_their_environments_on_resume(ppo, tools, tmp_path):
-    words = [*tools, "ppo.lag=2", "ppo.num_iterations=3"]
+    words = [*tools, "environment.max_turns=4", "ppo.lag=2", "ppo.num_iterations=3"]
     ppo.run(tmp_path / "whole", *words)
     ppo.run(tmp_path / "cut", *words, phase="update", iteration=1, how="kill")
     assert any(row.get("turns") for row in in_flight(tmp_path / "cut"))

@@ -7,17 +7,17 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.cli import main
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import RmConfig
+from rlhf_cli.stages import rm
 from rlhf_cli.stages.rm.augment import with_degraded_pairs
 from rlhf_cli.stages.rm.linear import RowLosses, fit_head
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from tests.support.data_tokenizers import byte_bpe
-from tests.support.stage_cases import rm_words, sentence, words_from, write_rows
+from tests.support.stage_cases import compose, rm_words, sentence, words_from, write_rows
 from tests.support.tiny_models import comparison_rows
 
 RUN = "tests.support.stage_cases:run_rm"
@@ -98,7 +98,7 @@ def test_easy_added_pairs_do_not_flatter_the_cross_validation():
 
 
 @pytest.mark.exhaustive
-def test_the_verdict_advises_it_and_the_probes_then_pass(train, policy, tmp_path, capfd):
+def test_the_verdict_advises_it_and_the_probes_then_pass(train, policy, tmp_path):
     draw = random.Random(0)
     rows = [[" ".join(sentence(draw) for _ in range(count)) for count in (1, 2, 1)] for _ in range(160)]
     longer_wins = [dict(zip(("prompt", "chosen", "rejected"), row, strict=True)) for row in rows]
@@ -116,5 +116,8 @@ def test_the_verdict_advises_it_and_the_probes_then_pass(train, policy, tmp_path
     assert rises[1] < rises[0] - 0.15
     assert trained["num_rows"] == plain["num_rows"]
     assert trained["baselines"]["bag_of_words"]["accuracy"] == plain["baselines"]["bag_of_words"]["accuracy"]
-    assert main(["rm", *words_from(policy, rm_words(pairs, rm__augment=0.5)), "--dry-run"]) == 0
-    assert "rm.augment: 60 more pairs" in capfd.readouterr().out
+
+
+def test_the_dry_run_counts_the_added_pairs(policy, pairs, capsys):
+    rm.dry_run(compose("rm", tuple(words_from(policy, rm_words(pairs, rm__augment=0.5)))).config, 1)
+    assert "rm.augment: 60 more pairs" in capsys.readouterr().out

@@ -165,10 +165,11 @@ def test_a_failure_outside_of_training_only_halves_its_batch(plan_8b, tmp_path, 
     assert isinstance(after.overrides[option], BatchLimit) == (phase == GENERATION)
 
 
-@pytest.mark.parametrize("memory", ["auto", "0.3"])
-def test_each_failure_of_vllm_leaves_more_of_the_gpu_unused(plan_8b, tmp_path, memory):
+@pytest.mark.parametrize(("memory", "num_starts"), [("auto", 2), ("auto", 5), ("0.3", 2)])
+@pytest.mark.exhaustive_cases("auto-5")
+def test_each_failure_of_vllm_leaves_more_of_the_gpu_unused(plan_8b, tmp_path, memory, num_starts):
     used = []
-    for _ in range(5 if memory == "auto" else 2):
+    for _ in range(num_starts):
         choice = plan_8b(f"grpo generation.engine=vllm generation.vllm.memory={memory}", 80, run_dir=tmp_path)
         config = with_overrides(choice.search.config, choice.overrides)
         estimate = choice.search.workload.estimate(config, USABLE[80])

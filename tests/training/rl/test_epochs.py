@@ -96,6 +96,7 @@ def test_each_epoch_takes_every_prompt_once_and_more_epochs_extend_the_run(tmp_p
     ppo = Runs("ppo", tmp_path, run_on_ranks)  # 32 training prompts
     run_dir = tmp_path / "run"
     words = ["ppo.rollout_batch_size=16", "generation.max_new_tokens=2", "train.save_every=1"]
+    words += ["ppo.ppo_epochs=1", "ppo.num_mini_batches=1", "train.micro_batch_size=16"]
     for epochs in (1, 2):
         assert ppo.run(run_dir, *words, f"train.epochs={epochs}")["iterations"] == 2 * epochs
         taken = Counter(row["prompt_row"] for path in (run_dir / "rollouts").glob("*.jsonl") for row in rows(path))

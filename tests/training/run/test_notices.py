@@ -180,19 +180,23 @@ def test_the_manual_lists_the_table():
     assert script["page"]() == script["TARGET"].read_text(), "run python scripts/notice_reference.py"
 
 
+@pytest.fixture(scope="module")
 def nodes():
     """The calls and strings of the package outside notices.py, without docstrings."""
+    found = []
     for path in set(PACKAGE.rglob("*.py")) - {PACKAGE / "common/notices.py"}:
+        name = path.relative_to(ROOT)
         tree = list(ast.walk(ast.parse(path.read_text())))
         statements = {node.value for node in tree if isinstance(node, ast.Expr)}
         for node in tree:
             if isinstance(node, ast.Call) or (isinstance(node, ast.Constant) and node not in statements):
-                yield path.relative_to(ROOT), node
+                found.append((name, node))
+    return found
 
 
-def test_every_code_is_in_the_table():
+def test_every_code_is_in_the_table(nodes):
     """An unknown one would fail only when its rare problem occurs."""
-    calls = [node for _, node in nodes() if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("notify")]
+    calls = [node for _, node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("notify")]
     codes = {call.args[0].value for call in calls if call.args and isinstance(call.args[0], ast.Constant)}
     assert "inherited_leakage" in codes
     assert codes <= KINDS.keys()
@@ -206,5 +210,5 @@ def prints_a_warning(node):
     )
 
 
-def test_nothing_else_prints_a_warning():
-    assert [f"{path}:{node.lineno}" for path, node in nodes() if prints_a_warning(node)] == []
+def test_nothing_else_prints_a_warning(nodes):
+    assert [f"{path}:{node.lineno}" for path, node in nodes if prints_a_warning(node)] == []
