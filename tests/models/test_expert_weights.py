@@ -60,6 +60,7 @@ def watch_experts(model):
 
 
 @pytest.mark.parametrize(("name", "kernel"), [*((name, None) for name in MIXTURES), ("qwen3_moe", "eager")])
+@pytest.mark.exhaustive_cases("llama4*", "qwen3_next*", "granite*", "qwen3_5*")
 def test_adapted_experts_are_rebuilt(name, kernel):
     model = mixture(name, lora=True).train()
     if kernel:
@@ -89,6 +90,7 @@ def factored(model):
 
 
 @pytest.mark.parametrize("name", MIXTURES)
+@pytest.mark.exhaustive_cases("qwen3_next", "granite*", "qwen3_5*", "glm4*")
 def test_factored_adapters_compute_what_peft_does(name):
     model = mixture(name, lora=True).train()
     assert any(experts.adapted_experts(model)) == (name != "llama4"), "which does not use the experts interface"
@@ -144,6 +146,7 @@ def test_all_ranks_keep_pefts_formula_if_the_probe_fails_on_one(ranks, fault):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize(("name", "fraction"), [("qwen3_moe", 0.5), ("gpt_oss", 0.0)])
+@pytest.mark.exhaustive_cases("gpt_oss*")
 def test_factored_adapters_under_zero3(ranks, name, fraction):
     model = factored(mixture(name, lora=True))
     enable_gradient_checkpointing(plain_model(model), fraction)
@@ -170,6 +173,7 @@ def test_a_change_in_place_is_still_detected():
         ("llama4", 3, False, True),
     ],
 )
+@pytest.mark.exhaustive_cases("deepseek*", "gpt_oss*", "llama4*", "qwen3_moe-3-False*")
 def test_gradients_under_zero(ranks, name, stage, lora, checkpointing):
     model = mixture(name, lora)
     if checkpointing:

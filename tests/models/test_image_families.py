@@ -42,6 +42,7 @@ CPU = torch.device("cpu")
 # The parts of each prompt: a text, or the seed of an image. The first two differ in their image alone.
 PROMPTS = [[0, "What?"], [3, "What?"], ["No image here"], ["A", 1, "and", 2]]
 NEW_TOKENS = 6
+IN_CI = ("gemma3", "idefics3", "qwen3_5", "qwen3_vl")
 
 
 class Family:
@@ -96,7 +97,11 @@ class Family:
         return logits.log_softmax(-1).gather(1, response.T)[:, 0]
 
 
-@pytest.fixture(scope="module", params=[*TESTED_MODELS, "llava_next"])
+def family_case(name):
+    return pytest.param(name, marks=[] if name in IN_CI else pytest.mark.exhaustive)
+
+
+@pytest.fixture(scope="module", params=[family_case(name) for name in (*TESTED_MODELS, "llava_next")])
 def family(request, tmp_path_factory):
     return Family(request.param, tmp_path_factory.mktemp(request.param))
 

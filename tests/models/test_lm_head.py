@@ -203,6 +203,7 @@ def test_a_deep_copy_uses_its_own_weights() -> None:
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("name", ["tied", "lora, tied", "lora on the head"])
+@pytest.mark.exhaustive_cases("lora*")
 def test_under_zero_3(ranks: Ranks, name: str) -> None:
     """Σ loss − Σ coefficient · log p at temperature 0.7 over the micro-batches of all ranks, and its gradient.
 

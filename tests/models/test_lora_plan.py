@@ -186,6 +186,7 @@ def test_modules_that_peft_0_21_copied_by_a_suffix_do_not_overwrite_the_referenc
     [(name, "all-linear") for name, family in FAMILIES.items() if family.towers]
     + [("qwen3_5", ["q_proj", "lm_head"]), ("llama4", ["q_proj", "lm_head"])],
 )
+@pytest.mark.exhaustive_cases("qwen3_5_moe*", "qwen3_vl*", "gemma3*", "mistral3*", "llama4-all*")
 def test_an_adapter_works_on_the_wrapper_and_on_the_text_only_class(name: str, wanted: Any, tmp_path: Path) -> None:
     model = trained(name, target_modules=wanted)
     base = write_family(tmp_path / "base", name)
@@ -200,6 +201,7 @@ def test_an_adapter_works_on_the_wrapper_and_on_the_text_only_class(name: str, w
 
 
 @pytest.mark.parametrize("name", ["qwen3_5", "llama4"])
+@pytest.mark.exhaustive_cases("llama4")
 def test_an_adapter_of_the_text_only_class_works_on_the_wrapper(name: str, tmp_path: Path) -> None:
     settings = PeftLoraConfig(r=2, target_modules=["q_proj", "lm_head"], init_lora_weights=False)
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(write_family(tmp_path / "base", name)), settings)

@@ -131,7 +131,7 @@ def test_remote_code_is_rejected(start):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("name", PACKED)
-@pytest.mark.exhaustive_cases(*(name for name in PACKED if name != "gpt_oss"))
+@pytest.mark.exhaustive
 def test_two_zero3_ranks_match_transformers_and_peft(name, tmp_path, run_on_ranks):
     runs = FamilyRuns(name, tmp_path, run_on_ranks)
     words = ["data.packing=true", "data.max_length=128", "train.max_steps=1", *ZERO3]

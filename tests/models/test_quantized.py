@@ -167,6 +167,7 @@ def test_every_load_asks_transformers_to_dequantize(method, tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("is_text_only", [False, True])
+@pytest.mark.exhaustive_cases("False")
 def test_stacked_experts_with_unread_scales_are_rejected(is_text_only, tmp_path):
     def quantize_experts(stored):
         (name, *_) = (name for name in stored if name.endswith("experts.down_proj"))

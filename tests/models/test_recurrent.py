@@ -76,6 +76,7 @@ def assert_packs(model, expected, atol=2e-5):
 
 @pytest.mark.parametrize("has_lora", [False, True], ids=["full", "lora"])
 @pytest.mark.parametrize("name", [*HYBRIDS, "qwen3_5_text"])
+@pytest.mark.exhaustive_cases("qwen3_5_*", "qwen3_5-full", "*_h-lora", "granite*-full", "qwen3_next-lora", "lfm2-lora")
 def test_losses_and_gradients_with_recomputation(name, has_lora):
     model = build(name, has_lora)
     # These gradients reach 5, and transformers' own differ from those in fp64 by more than the usual tolerance.
@@ -94,6 +95,7 @@ def flash_stand_in(module, query, key, value, attention_mask, position_ids, scal
 
 @pytest.mark.parametrize("kernel", ["sdpa", "eager", "flash_attention_2"])
 @pytest.mark.parametrize("name", ["qwen3_5", "qwen3_next"])
+@pytest.mark.exhaustive_cases("qwen3_next*")
 def test_the_borders_need_no_layout_for_attention(name, kernel, monkeypatch):
     monkeypatch.setitem(AttentionInterface._global_mapping, "flash_attention_2", flash_stand_in)
     model = build(name, has_layout=False)
@@ -115,7 +117,7 @@ def test_losses_and_gradients_with_the_formulas_of_compiled_modules(monkeypatch)
 
 @pytest.mark.parametrize("has_lora", [False, True], ids=["full", "lora"])
 @pytest.mark.parametrize("name", ["qwen3_5_text", "qwen3_next", "granitemoehybrid", "nemotron_h", "falcon_h1", "lfm2"])
-@pytest.mark.exhaustive_cases("qwen3_next*", "granite*", "nemotron*", "falcon*", "lfm2*")
+@pytest.mark.exhaustive_cases("qwen3_next*", "granite*", "nemotron*", "falcon*", "lfm2*", "*-lora")
 def test_zero3_ranks_may_have_different_numbers_of_documents(ranks, name, has_lora):
     rows = [(9, 1, 2, 12), (17,)]
     plain = build(name, has_lora)

@@ -39,6 +39,7 @@ def mean_aux_loss(runs: FamilyRuns, model: Any, columns: tuple[int, ...]) -> tor
     ],
     ids=["padded", "packed", "sharded"],
 )
+@pytest.mark.exhaustive_cases("sharded")
 def test_sft_adds_the_mean_of_transformers_losses(runs: FamilyRuns, words: tuple[str, ...], ranks: int) -> None:
     run_dir = runs.run(f"sft_{len(words)}", "sft", *words, ranks=ranks)
     model = runs.load()
@@ -53,11 +54,13 @@ def test_sft_adds_the_mean_of_transformers_losses(runs: FamilyRuns, words: tuple
 
 
 @pytest.mark.parametrize("stage", ["rm", "dpo"])
+@pytest.mark.exhaustive_cases("dpo")
 def test_comparisons_count_every_sequence(runs: FamilyRuns, stage: str) -> None:
     expected = mean_aux_loss(runs, runs.load(), (1, 2)).item()
     assert logged(runs.run(stage, stage), "router_aux_loss")[0] == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.exhaustive
 def test_grpo_does_not_depend_on_micro_batches(runs: FamilyRuns) -> None:
     small, large = (runs.run(f"grpo_{size}", "grpo", f"train.micro_batch_size={size}") for size in (1, 8))
     without = runs.run("grpo_without", "grpo", "model.router_aux_loss_coef=0")

@@ -471,6 +471,7 @@ def test_an_adapter_on_experts_warns_about_transformers_4(targets, tmp_path, res
     assert any("merge-lora" in line for line in warnings) == bool(targets)
 
 
+@pytest.mark.exhaustive
 def test_a_chain_of_commands_keeps_the_files(base, tmp_path, forked_rank, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("pairs.jsonl").write_text("".join(f'{{"prompt": "{i}?", "chosen": "a", "rejected": "b"}}\n' for i in range(8)))

@@ -68,6 +68,7 @@ def write_model(folder, kind):
 
 @pytest.mark.parametrize("options", [{}, {"max_length": 60}, {"sees": "response", "template": "auto"}], ids=str)
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "adapter", "pooled"])
+@pytest.mark.exhaustive_cases("gpt2*")
 def test_scores_are_those_of_each_text_alone(kind, options, tmp_path):
     path = write_model(tmp_path, kind)
     expected = alone(path, **options)

@@ -46,6 +46,7 @@ def scores(path, texts, **options):
 
 
 @pytest.mark.parametrize("name", ["idefics3", "qwen3_vl", "gemma3", "gemma4", "qwen2_5_vl", "glm4v", "llava"])
+@pytest.mark.exhaustive_cases("gemma3", "qwen2_5_vl", "glm4v", "llava")
 def test_scores_equal_those_of_the_plain_model(tmp_path, name):
     family = Family(tmp_path, name)
     a, b, c = (write_image(tmp_path, seed) for seed in (0, 3, 1))

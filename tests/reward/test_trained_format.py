@@ -62,6 +62,7 @@ def inputs_of(path, texts, **options):
 
 @pytest.mark.parametrize("is_earlier", [False, True])
 @pytest.mark.parametrize("data", DATA)
+@pytest.mark.exhaustive_cases("text-False", "labels-True", "rendered-False", "prompts-True")
 def test_every_prompt_gets_the_format_of_training(data, is_earlier, project):
     run_dir = train(project, data, is_earlier=is_earlier)
     options = {"type": "classifier", "label": "1"} if data == "labels" else {}
@@ -135,6 +136,7 @@ def test_a_text_model_can_become_the_critic_of_a_chat_policy(project):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_checkpoint_that_was_not_evaluated_keeps_the_format(project):
     step = train(project, "prompts", "train.max_steps=2", "train.save_every=1") / "checkpoints/step_00000001"
     prepare_checkpoint(str(step))

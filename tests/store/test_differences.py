@@ -51,6 +51,7 @@ def test_the_run_of_another_stage_is_rejected_without_a_list_of_options(tmp_path
 
 
 @pytest.mark.parametrize("command", ["dpo", "rm", PPO], ids=["dpo", "rm", "ppo"])
+@pytest.mark.exhaustive_cases("dpo")
 def test_each_shown_value_is_typed_alone(tmp_path, command):
     first = store(command, tmp_path)
     used = {key: as_typed(value) for key, value in flatten(to_dict(first.config))}

@@ -41,6 +41,7 @@ def test_the_comment_follows_the_manifest(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_config_of_an_extended_run_warns_wherever_it_is(quick_rank, pairs, tmp_path, monkeypatch, capfd):
     def warns(*words):
         capfd.readouterr()

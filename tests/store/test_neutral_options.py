@@ -71,7 +71,7 @@ def weights(folder):
     return torch.cat([stored[name].flatten() for name in sorted(stored) if name.startswith("model.")])
 
 
-@pytest.mark.exhaustive_cases("rm", "dpo", "ppo", "raft")
+@pytest.mark.exhaustive_cases("sft", "rm", "dpo", "ppo", "raft")
 @pytest.mark.parametrize("stage", LENGTHS)
 def test_a_run_resumes_to_the_same_weights(stage, tmp_path, run_on_ranks):
     runs = FamilyRuns("llama", tmp_path, run_on_ranks)

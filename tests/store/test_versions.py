@@ -45,6 +45,7 @@ def test_undoing_a_change_restores_the_whole_chain(project):
 
 
 @pytest.mark.parametrize("fault", ["fail at the start", "kill after a step"])
+@pytest.mark.exhaustive_cases("fail*")
 def test_a_run_is_restored_in_place_of_an_unfinished_one(project, fault):
     project.train("runs/a", seed=2, fault=fault)
     assert project.train("runs/a")
@@ -54,6 +55,7 @@ def test_a_run_is_restored_in_place_of_an_unfinished_one(project, fault):
 
 
 @pytest.mark.parametrize("obstacle", ["cleaned", "other data", "corrupt"])
+@pytest.mark.exhaustive_cases("corrupt")
 def test_a_run_that_no_longer_matches_is_trained_again(project, obstacle):
     project.train("runs/a", seed=2)
     if obstacle == "cleaned":
@@ -72,6 +74,7 @@ def test_an_omitted_option_does_not_match_a_run_that_set_it(project):
 
 
 @pytest.mark.parametrize("used", ["runs/a", "runs/.replaced/a.1"])
+@pytest.mark.exhaustive_cases("runs/a")
 def test_a_run_in_use_is_not_moved(project, used):
     project.train("runs/a", seed=2)
     with lock(Path(used)), pytest.raises(ConfigError, match="in use"):
