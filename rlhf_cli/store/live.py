@@ -18,7 +18,6 @@ HEARTBEAT = ".heartbeat"  # names the command's process, which touches it while 
 PROGRESS = ".progress"
 BEAT_SECONDS = 30
 SILENT_SECONDS = 300  # beyond the attribute cache of NFS and the usual skew of clocks
-SILENT_SECONDS_WITHOUT_HEARTBEAT = 3600  # releases up to 0.7.0 wrote a file only at each step
 
 
 class Progress(NamedTuple):
@@ -59,8 +58,7 @@ def live_state(run_dir: Path, stored_status: str | None) -> LiveState:
     if process and process.get("node") == _node():
         status = "running" if process == _identity(process.get("pid")) else "killed"
     elif process or stored_status == "running":
-        limit = SILENT_SECONDS if process else SILENT_SECONDS_WITHOUT_HEARTBEAT
-        status = "running" if (silent_seconds or 0) < limit else "unresponsive"
+        status = "running" if (silent_seconds or 0) < SILENT_SECONDS else "unresponsive"
     else:
         return LiveState(stored_status, progress, silent_seconds)
     has_ended = status != "running" and stored_status in ("failed", "interrupted")  # it was killed after it said so

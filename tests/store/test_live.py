@@ -67,9 +67,9 @@ def test_another_node_goes_by_the_age_of_the_heartbeat(tmp_path, status):
         assert "running at 2/6" in status()
         age(tmp_path, 1800)
         assert "unresponsive at 2/6" in status()
-    assert "running" in status(), "a release without a heartbeat may be in a long step"
+    age(tmp_path, 1800)
+    assert "unresponsive" in status(), "without a heartbeat"
     age(tmp_path, 3 * 3600)
-    assert "unresponsive" in status()
     assert "sign of life 3 h ago" in status()
 
 
