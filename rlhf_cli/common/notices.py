@@ -57,8 +57,7 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "eval_leakage": Kind(RESULT, CHECK, "In a run of an earlier release, held-out rows overlap with training.", True),
-    "inherited_leakage": Kind(RESULT, CHECK, "An earlier stage trained on held-out rows."),
+    "inherited_leakage": Kind(RESULT, CHECK, "Some held-out rows were trained on."),
     "overlong_rows": Kind(RESULT, CHECK, "Rows exceeded the context length, or at least 5% were too long or bad."),
     "unused_path": Kind(WARNING, CHECK, "Training or evaluation does not use a file, a split, or the new rows."),
     "cell_types": Kind(RESULT, CHECK, "Your code gets a table's cells in types that it may not expect."),

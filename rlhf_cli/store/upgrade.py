@@ -66,7 +66,12 @@ def _stored_config(run_dir: Path) -> Any:
 # Entries that are empty if a release did not store them.
 MAPPINGS = ("commits", "lengths", "derived", "extended_from", "input_runs", "metrics")
 LISTS = ("parents", "data", "data_changes", "code_changes", "rate_changes", "alarms")
-FAILING_NOTICES = ("initial_policy", "untrained_input", "worse_than_start", "engine", "idle_adapter")  # up to 0.10.0
+RENAMED_NOTICES = {
+    "eval_leakage": "inherited_leakage",
+    # The run stays complete, like one that was accepted.
+    **dict.fromkeys(("initial_policy", "untrained_input", "worse_than_start", "engine"), "failed_result"),
+    "idle_adapter": "failed_result",
+}
 
 
 def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
@@ -74,13 +79,14 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     manifest = dict(stored)
     manifest |= {key: {} for key in MAPPINGS if manifest.get(key) is None}
     manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
+    for notice in _entries(manifest["alarms"]):
+        notice["name"] = RENAMED_NOTICES.get(str(notice.get("name")), notice.get("name"))
     if is_current(manifest, 3):
         return manifest
     if manifest.get("stage") == "generate" and "measured_on" in manifest["derived"]:
         manifest["derived"] = _with_policy_limit(manifest["derived"])
-    for notice in _entries(manifest["alarms"]):
-        if notice.get("name") in FAILING_NOTICES:
-            notice["name"] = "failed_result"  # the run stays complete, like one that was accepted
+    if notices := _unnoticed_leaks(manifest):
+        manifest["alarms"] = _entries(manifest["alarms"]) + notices
     if not manifest.get("started_by"):
         # Releases up to 0.3.0 all stored the version "0.1.0". Of these, only 0.3.0 wrote choices.json.
         manifest["started_by"] = "0.3.0" if presence.is_file(run_dir / CHOICES) else "0.2.0"
@@ -104,6 +110,15 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     if _started_before(manifest, "0.5.0") and manifest.get("stage") == "rm":
         manifest["labels"] = manifest.get("labels") or _labels(manifest, run_dir)
     return manifest
+
+
+def _unnoticed_leaks(manifest: Mapping[str, Any]) -> list[Values]:
+    """Return the notices for `eval_rows_seen`, if the run has stored none."""
+    if any(notice["name"] == "inherited_leakage" for notice in _entries(manifest["alarms"])):
+        return []
+    leaks = [leak for leak in _entries(manifest.get("eval_rows_seen")) if leak.get("rows")]
+    texts = [f"{leak['rows']} held-out rows were trained on in {leak.get('run_dir')}" for leak in leaks]
+    return [{"name": "inherited_leakage", "step": 0, "message": text} for text in texts]
 
 
 def _has_summed_passes(config: Any) -> bool:
@@ -194,8 +209,10 @@ CRASHED_TIER = 4  # `Tier.CRASHED`
 
 
 def upgrade_loop_state(stored: Mapping[str, Any]) -> Values:
-    """Return a loop's state with today's fields. That of a supervised run has never changed."""
+    """Return a loop's state with today's fields. In that of a supervised run, only notices have changed."""
     state = dict(stored)
+    if "alarms" in state:
+        state["alarms"] = [[RENAMED_NOTICES.get(name, name), *rest] for name, *rest in state["alarms"]]
     version = state.get("version", 1)
     if "iteration" not in state or version >= LOOP_STATE_VERSION:
         return state

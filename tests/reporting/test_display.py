@@ -176,14 +176,14 @@ def test_the_closing_lines_state_a_warning_from_before_a_resume():
     install(handler := Handler(display.say))
     handler.restore([Notice("kl_budget", 3, "too far")])
     notify("kl_budget", "further still", step=5)
-    notify("eval_leakage", "leaked")
+    notify("inherited_leakage", "leaked")
     show_closing(display, ["result"], [], [], LOG)
     assert screen.lines[:-1] == [
         "warning: leaked",
         "",
         "result",
         "warning: alarm kl_budget, first after iteration 3: too far",
-        "warnings above: eval_leakage",
+        "warnings above: inherited_leakage",
     ]
 
 

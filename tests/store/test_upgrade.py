@@ -166,6 +166,22 @@ def test_a_manifest_and_its_checkpoint_agree_on_the_versions_of_the_scores(relea
     assert regraded_types(grading, ["model", "function", "math"]) == sorted([*regraded, "math"])
 
 
+@pytest.mark.parametrize(
+    ("version", "code", "today"),
+    [
+        (2, "eval_leakage", "inherited_leakage"),
+        (3, "eval_leakage", "inherited_leakage"),
+        (2, "engine", "failed_result"),
+    ],
+)
+def test_a_stored_notice_gets_todays_code_in_the_manifest_and_in_a_checkpoint(version, code, today, tmp_path):
+    notice = {"name": code, "step": 0, "message": "text"}
+    leaks = [{"run_dir": "sft", "rows": 7 if code == "eval_leakage" else 0}]
+    write_json(tmp_path / "manifest.json", {"schema_version": version, "alarms": [notice], "eval_rows_seen": leaks})
+    assert read_manifest(tmp_path)["alarms"] == [notice | {"name": today}]
+    assert upgrade_loop_state({"step": 1, "alarms": [[code, 0, "text"]]})["alarms"] == [[today, 0, "text"]]
+
+
 def test_the_first_loop_state_gets_the_tiers_of_its_crashes():
     evaluation = {"iteration": 0, "values": {"reward": [1.0, 0.0], "kl": [0.0, 0.0]}, "crashed": [1]}
     (upgraded,) = upgrade_loop_state({"iteration": 1, "evaluations": [evaluation]})["evaluations"]

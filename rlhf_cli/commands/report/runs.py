@@ -233,12 +233,7 @@ class RunRecord(RunMetrics):
         notices = stored_notices(self.manifest)
         codes = {notice.name for notice in notices}
         # Before 0.4.0, only metrics.jsonl had the alarms.
-        notices += [Notice(alarm.name, int(alarm.step), "") for alarm in alarms([self]) if alarm.name not in codes]
-        if not codes & {"eval_leakage", "inherited_leakage"}:
-            for leak in entries(self.manifest, "eval_rows_seen"):
-                text = f"{leak.get('rows')} held-out rows were trained on in {leak.get('run_dir')}"
-                notices += [Notice("inherited_leakage", 0, text)] if leak.get("rows") else []
-        return notices
+        return notices + [Notice(each.name, int(each.step), "") for each in alarms([self]) if each.name not in codes]
 
     def last(self, *names: str) -> float | None:
         """That of the model which a finished run has made, and which need not be the last one; else the newest."""

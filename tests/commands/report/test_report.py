@@ -277,7 +277,8 @@ def test_notes_beside_the_tables(tmp_path: Path) -> None:
     lines = [{"step": s, "alarm/kl_budget": float(s >= 3), "objective/kl": 1.0} for s in (1, 2, 3, 4)]
     ppo = make_run(tmp_path / "a", "ppo", lines, manifest={"status": "failed"})
     write_record(ppo, FailureReport(1.0, 3, "host", "crash", "no <room>", "", 1))
-    rm = make_run(tmp_path / "rm", "rm", [], manifest={"eval_rows_seen": [{"run_dir": "/sft", "rows": 7}]})
+    leaked = {"schema_version": 2, "eval_rows_seen": [{"run_dir": "/sft", "rows": 7}]}
+    rm = make_run(tmp_path / "rm", "rm", [], manifest=leaked)
     assert {
         "a: alarm kl_budget, first after iteration 3",
         "a: failed with: rank 3: no <room>",

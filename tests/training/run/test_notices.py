@@ -114,7 +114,7 @@ def test_a_chain_states_each_weak_reward_model_once_and_every_stage_keeps_it():
             lines = record_notices()
             notify("weak_reward_model", "the reward model a has 0.51")
             notify("weak_reward_model", "the reward model b has 0.49")
-            notify("eval_leakage", "leaked")
+            notify("inherited_leakage", "leaked")
             assert lines == [*expected, "warning: leaked"]
             assert list(map(len, notices.handler.closing_notices())) == [0, 3]
     lines = record_notices()
