@@ -103,6 +103,7 @@ LAYOUTS = [
 
 
 @pytest.mark.parametrize("style", STYLES)
+@pytest.mark.exhaustive_cases("guard", "import", "class")
 def test_the_verdict_is_that_of_plain_python(style, tmp_path):
     rng = random.Random(style)
     verdicts = set()

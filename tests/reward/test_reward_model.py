@@ -281,6 +281,7 @@ def test_the_scale_of_scores_is_set_anew_each_time() -> None:
         ("llama reward", ["model.gradient_checkpointing=true"]),
     ],
 )
+@pytest.mark.exhaustive_cases("llama*")
 def test_zero3_trains_and_saves_as_zero2(run_on_ranks: Any, tmp_path: Path, base: str, options: list[str]) -> None:
     """From a model that is loaded in parts, whose head is new or its own."""
     path = saved(tiny_model("gpt2", tie=True) if "policy" in base else tiny_reward(), tmp_path / "base")

@@ -12,7 +12,7 @@ from tests.releases import RELEASES, unpack
 
 
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.exhaustive_cases("0.[3-9].0")
+@pytest.mark.exhaustive_cases(*RELEASES[1:-1])
 def test_a_released_manifest_is_upgraded_only_in_memory(release, tmp_path):
     unpack(release, tmp_path)
     for run in (tmp_path / "runs").iterdir():

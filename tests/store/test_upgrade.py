@@ -54,6 +54,7 @@ def start(stage, *words):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*RELEASES[1:-1])
 def test_every_archived_run_stays_and_is_only_read(release, tmp_path, capsys):
     unpack(release, tmp_path)
     commands = read_json(release, "commands.json")
@@ -76,6 +77,7 @@ def test_every_archived_run_stays_and_is_only_read(release, tmp_path, capsys):
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", ["rm", "ppo"])
+@pytest.mark.exhaustive_cases(*(f"rm-{release}" for release in RELEASES[1:-1]))
 def test_a_resume_writes_what_was_read_and_keeps_the_originals(release, name, tmp_path):
     unpack(release, tmp_path)
     run_dir = Path("runs", name)
@@ -284,6 +286,7 @@ def test_a_changed_rule_does_not_reach_a_run_that_repeats_another(resume, monkey
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*RELEASES[1:-1])
 def test_a_stored_function_resumes_with_todays_deadline(release, tmp_path):
     unpack(release, tmp_path)
     timeouts = []
