@@ -61,6 +61,10 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # what is imported is no garbage, and half a million objects to search
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # nanobind reports Triton's frozen objects as leaks
+
+
 @pytest.fixture(scope="session")
 def run_on_ranks() -> Iterator[Callable[..., list[Any]]]:
     """run_on_ranks(world_size, "tests.module:function", timeout=120.0, **json_args) -> results in rank order."""

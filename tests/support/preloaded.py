@@ -1,5 +1,6 @@
 """Imported only by the fork server of ranks.py: what most ranks import sooner or later, 8 seconds of one core."""
 
+import atexit
 import gc
 import importlib
 import io
@@ -38,3 +39,4 @@ try:
 finally:
     gc.freeze()  # as a rank does; a collection in a forked process would also copy every inherited page
     gc.enable()
+    atexit.register(gc.unfreeze)  # nanobind reports Triton's frozen objects as leaks
