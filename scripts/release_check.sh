@@ -2,7 +2,7 @@
 # The checks before a release that are too slow for CI. Every selected part runs, and a skipped test is a failure.
 #
 #   scripts/release_check.sh                 all parts
-#   scripts/release_check.sh exhaustive      the further families, layouts and releases of tests that CI runs on a few
+#   scripts/release_check.sh exhaustive      long scenarios, and the variants of tests that CI runs on a few
 #   scripts/release_check.sh ranks           100 random runs on several ranks, each compared with one rank
 #   scripts/release_check.sh cuda            scripts/test.sh --cuda
 #   scripts/release_check.sh latest          all but the heavy tests, and five stages on the null device, unlocked
@@ -24,6 +24,7 @@ done
 source scripts/setup.sh
 [[ "${parts[*]}" == latest ]] || setup test test-environments
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
+in_parallel=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
 
 # run_tests PART COMMAND...
 run_tests() {
@@ -33,7 +34,8 @@ run_tests() {
 }
 
 check_exhaustive() {
-    run_tests exhaustive python -m pytest -m exhaustive "$@"
+    python -m compileall -q -j 0 rlhf_cli tests
+    run_tests exhaustive "${in_parallel[@]}" -m exhaustive "$@"
 }
 
 check_ranks() {
@@ -45,11 +47,10 @@ check_cuda() {
 }
 
 check_latest() {
-    local pytest=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
     local status=0
     setup_latest || return
     python -m compileall -q -j 0 rlhf_cli tests
-    run_tests latest "${pytest[@]}" -m 'not exhaustive and (core or not heavy) and not vllm' "$@" || status=$?
+    run_tests latest "${in_parallel[@]}" -m 'not exhaustive and (core or not heavy) and not vllm' "$@" || status=$?
     run_tests latest_cuda python -m pytest tests/cuda/test_chain.py "$@" || status=$?
     return "$status"
 }
