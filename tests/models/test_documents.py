@@ -86,7 +86,21 @@ def assert_equal(found, expected):
 
 @needs_varlen
 @pytest.mark.parametrize("name", [name for name in FAMILIES if name not in NOT_PACKED])
-@pytest.mark.exhaustive_cases("qwen2", "phi3", "olmo3", "smollm3", "granite", "gpt_neox", "qwen3_5_moe", "qwen3_vl", "gemma3", "mistral3", "mixtral", "glm4_moe", "qwen3_next")
+@pytest.mark.exhaustive_cases(
+    "qwen2",
+    "phi3",
+    "olmo3",
+    "smollm3",
+    "granite",
+    "gpt_neox",
+    "qwen3_5_moe",
+    "qwen3_vl",
+    "gemma3",
+    "mistral3",
+    "mixtral",
+    "glm4_moe",
+    "qwen3_next",
+)
 def test_packed_rows_have_the_loss_and_gradients_of_separate_ones(name):
     with varlen_on_cpu() as calls:
         model, said = prepared(name)
