@@ -297,16 +297,16 @@ def test_without_held_out_prompts_a_collapse_in_training_fails_the_run(name):
         assert bool(find_failure(monitor.config, monitor.state, outcome)) == fails
 
 
-@pytest.mark.parametrize(("in_training", "fails"), [(0.7, True), (0.1, False)])
+@pytest.mark.parametrize(("in_training", "count", "fails"), [(0.7, N, True), (0.1, N, False), (0.3, 8, False)])
 @pytest.mark.parametrize("options", [{}, {"result": "last"}], ids=str)
-def test_training_confirms_a_collapse_on_few_held_out_prompts(options, in_training, fails):
+def test_training_confirms_a_collapse_on_few_held_out_prompts(options, in_training, count, fails):
     monitor = monitor_of(**options)
     state = monitor.state
     state.iteration = 1
     values = {monitor.config.selection.measure: [1.0] * 10}
     state.evaluations = [{"iteration": number, "values": values, "tiers": {}, "scale": [0, 1]} for number in (0, 1)]
     state.evaluations[-1]["signs"] = {"repetition_rise": 0.7}
-    state.watched = [{"repetition_rise": in_training, "prompts": N}]
+    state.watched = [{"repetition_rise": in_training, "prompts": count}]
     assert bool(find_failure(monitor.config, state, choose_outcome(monitor.config, state))) == fails
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from rlhf_cli.common.notices import DIVERGED
 from rlhf_cli.common.stats.means import CLEAR_ERRORS, FEWEST_CLEAR, Mean
@@ -65,8 +65,8 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
 def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
     """Return the limits that a policy exceeds under a learned reward, by more than chance explains.
 
-    Its signs are those on held-out prompts if there are enough, and else those in training. A sign that exceeds its
-    limit in both places is no chance either. Its KL counts only in a run that chooses its result.
+    Its signs are those on held-out prompts if there are enough, and else those in training. For a sign in both
+    places, chance is that on their prompts together. Its KL counts only in a run that chooses its result.
     """
     plan = config.selection
     if plan is None or config.alarms is None or not config.has_learned_reward:
@@ -75,17 +75,22 @@ def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
     rises = evaluation.get("signs", {}) if evaluation else {}
     count: float = count_prompts(evaluation) if evaluation else 0
     in_training = state.watched[-1] if iteration == state.iteration and state.watched else {}
+    together = count + in_training.get(NUM_PROMPTS, 0)
     if count < FEWEST_CLEAR and in_training:
         rises = in_training
         count = rises.get(NUM_PROMPTS, 0)
-    # The difference of two fractions on N prompts has a standard error of at most √(1 / 2N).
-    chance = CLEAR_ERRORS / math.sqrt(2 * count) if count else math.inf
-    limits = sign_limits(config.alarms)
-    faults = exceeded_signs(rises, {name: max(limit, chance) for name, limit in limits.items()})
+    faults = exceeded_signs(rises, _beyond_chance(sign_limits(config.alarms), count))
     if evaluation is not None:
+        limits = _beyond_chance(sign_limits(config.alarms), together)
         confirmed = {name: limits[name] for name in exceeded_signs(in_training, limits)}
         faults |= faults_of(evaluation, Rule("", config.max_kl if plan.chooses else math.inf, confirmed))
     return faults
+
+
+def _beyond_chance(limits: Mapping[str, float], num_prompts: float) -> dict[str, float]:
+    """The difference of two fractions on N prompts has a standard error of at most √(1 / 2N)."""
+    chance = CLEAR_ERRORS / math.sqrt(2 * num_prompts) if num_prompts else math.inf
+    return {name: max(limit, chance) for name, limit in limits.items()}
 
 
 def _why_no_gradient(config: RlConfig, state: RlState) -> str | None:
