@@ -8,7 +8,6 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.data.parse.fields import as_text
-from rlhf_cli.data.rows import text_digest
 from rlhf_cli.options.schema.options import public
 
 if TYPE_CHECKING:  # it imports numpy, which the CLI process avoids
@@ -25,12 +24,6 @@ Columns = Mapping[str, Any]
 def label_in(columns: Columns, name: str) -> str:
     """A row's value of a subset column; "" if it has none."""
     return (as_text(columns.get(name)) or "").strip()
-
-
-def subset_digest(columns: Columns) -> int:
-    """Return a digest of a row's subset, or else of its task; 0 if it has neither."""
-    named = [columns[name] for name in (BENCHMARK_COLUMN, *SUBSET_COLUMNS) if name in columns] or columns.get("task")
-    return text_digest(repr(named)) if named else 0
 
 
 def dividing_column(

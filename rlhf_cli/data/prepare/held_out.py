@@ -7,8 +7,9 @@ or row is divided instead, since training must not lose it. Shapes: N rows.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
@@ -17,7 +18,6 @@ from rlhf_cli.data.prepare.examples import Example, eval_count
 from rlhf_cli.data.prepare.parallel import Encode, only_parsing
 from rlhf_cli.data.read.sources import Source, read_files
 from rlhf_cli.data.rows import DialogueRow, Row, row_digest, split_response, text_digest
-from rlhf_cli.data.subsets import subset_digest
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
 from rlhf_cli.options.schema import LearningSourceConfig
 from rlhf_cli.options.schema.options import Unset
@@ -31,10 +31,14 @@ HIGHEST_PERCENTAGE = 20.0
 FEW_PROMPTS = 10  # below this, one or two held-out prompts would say nothing about the others
 MANY_ROWS = 10  # a frequent prompt or row has at least this many, and over FREQUENT_FRACTION of all
 FREQUENT_FRACTION = 0.02
-SORTED_BY_CHANCE = 1e-3  # at most this fraction of shuffled files look sorted by one of DIGESTS
+SORTED_BY_CHANCE = 1e-3  # at most this fraction of shuffled files look sorted by any one of their values
 
-DIGESTS = ("prompt", "row", "label", "subset")  # `row` covers all texts in any order; `label` is the first response
-KEYS = np.dtype([*((name, "<u8") for name in DIGESTS), ("entry", "<i4"), ("rank", "<f8"), ("num_texts", "<i4")])
+DIGESTS = ("prompt", "row", "label")  # `row` covers all texts in any order; `label` is the first response
+MOST_CELLS = 16
+CELLS_FIELD = ("cells", "<u2", MOST_CELLS)  # see `cell_digests`; values that collide only form a random group
+KEYS = np.dtype(
+    [*((name, "<u8") for name in DIGESTS), CELLS_FIELD, ("entry", "<i4"), ("rank", "<f8"), ("num_texts", "<i4")]
+)
 # From the KEYS of rows, their units and a percentage to a mask of whole units, taken from the end.
 Take = Callable[[np.ndarray, np.ndarray, float], np.ndarray]
 
@@ -131,12 +135,18 @@ def _units(keys: np.ndarray, numbers: np.ndarray) -> np.ndarray:
     return np.where(is_frequent(keys["row"]), numbers, np.where(is_divided, keys["row"], prompts))
 
 
+def cell_digests(columns: Mapping[str, Any]) -> list[int]:
+    """Return a short digest for each of a row's first MOST_CELLS columns with a text or a number, padded with 0."""
+    cells = [cell for cell in columns.items() if isinstance(cell[1], str | int | float)][:MOST_CELLS]
+    return [text_digest(repr(cell)) % 2**16 for cell in cells] + [0] * (MOST_CELLS - len(cells))
+
+
 def _is_sorted(keys: np.ndarray, units: np.ndarray, is_held_out: np.ndarray) -> bool:
-    """Whether a prompt, label or subset has more held-out units than shuffling would give it, by Chernoff's bound."""
+    """Whether a prompt, label or cell has more held-out units than shuffling would give it, by Chernoff's bound."""
     firsts = np.unique(units, return_index=True)[1]
     usual = is_held_out[firsts].mean()
-    for name in DIGESTS if 0 < usual < 1 else ():
-        _, groups, sizes = np.unique(keys[name][firsts], return_inverse=True, return_counts=True)
+    for digests in (*(keys[name] for name in DIGESTS), *keys["cells"].T) if 0 < usual < 1 else ():
+        _, groups, sizes = np.unique(digests[firsts], return_inverse=True, return_counts=True)
         own = np.clip(np.bincount(groups, is_held_out[firsts]) / sizes, usual, 1 - 1e-12)
         divergence = own * np.log(own / usual) + (1 - own) * np.log((1 - own) / (1 - usual))
         chances = np.exp(-sizes * divergence)[sizes >= MANY_ROWS]
@@ -178,7 +188,7 @@ def _has_samples(source: Source) -> bool:
     return first is not None and is_sample(first.values)
 
 
-def _keys(example: Example) -> tuple[float, ...]:
+def _keys(example: Example) -> tuple[object, ...]:
     """A conversation has the prompt that an RL stage takes from it."""
     text = example.texts[0]
     row = sum(example.digests) % 2**64
@@ -188,7 +198,7 @@ def _keys(example: Example) -> tuple[float, ...]:
         messages, response = split_response(text)
         prompt = row_digest(replace(text, messages=messages))
         label = text_digest(response.text if response else "")
-    return prompt, row, label, subset_digest(text.columns), example.source.number, example.ranks[0], len(example.texts)
+    return prompt, row, label, cell_digests(text.columns), example.source.number, example.ranks[0], len(example.texts)
 
 
 def sample_prompts(keys: np.ndarray, count: int, entries: np.ndarray | None = None) -> np.ndarray:

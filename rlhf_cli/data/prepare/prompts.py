@@ -55,7 +55,7 @@ from rlhf_cli.options.schema.options import AUTO, AutoLength, known_length
 log = logging.getLogger(__name__)
 
 CACHE_VERSION = 1  # of the columns in an entry
-TABLE_VERSION = 4  # of the file of parsed prompts
+TABLE_VERSION = 5  # of the file of parsed prompts
 TABLES = "prompts"  # their folder in the cache
 TABLE_FILE = "table.uint8"
 TABLE_INFO_FILE = "table_info.uint8"  # JSON; as a column, it is covered by a checksum

@@ -31,7 +31,7 @@ def _evaluation_rows(data: PromptDataConfig, index: np.ndarray) -> np.ndarray:
     keys = np.zeros(len(index), KEYS)
     keys[["prompt", "row"]] = problem_digests(index)
     keys["label"] = np.where(keys["row"] == index["digest"], index["label"], index["digest"])
-    keys[["subset", "entry"]] = index[["subset", "source"]]
+    keys[["cells", "entry"]] = index[["cells", "source"]]
     return held_out_rows(keys, data, by_row=not data.splits_each_path)
 
 

@@ -13,10 +13,10 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.images import without_paths
 from rlhf_cli.data.parse.fields import find_column
 from rlhf_cli.data.parse.samples import is_sample
+from rlhf_cli.data.prepare.held_out import CELLS_FIELD, cell_digests
 from rlhf_cli.data.prompts.encoding import decode, decode_row, encode, encode_row
 from rlhf_cli.data.prompts.mapped import MappedFile, ScratchFile
 from rlhf_cli.data.prompts.sequence import Prompt, Reply
-from rlhf_cli.data.subsets import subset_digest
 
 TOKEN = np.dtype("<i4")
 # One item for each parsed row. Positions are in bytes. A row that was dropped while tokenizing has no tokens.
@@ -34,7 +34,7 @@ INDEX = np.dtype(
         ("has_images", "?"),
         ("columns", "<u8"),  # a digest of those that can make two problems of one prompt
         ("label", "<u8"),  # of its response or answer, or else of its columns
-        ("subset", "<u8"),  # likewise
+        CELLS_FIELD,
     ]
 )
 COUNT_BYTES = 8  # the file ends with the number of rows
@@ -126,16 +126,17 @@ class PromptWriter:
         return StoredPrompts(self._file.mapped())
 
 
-def _column_digests(columns: Mapping[str, Any]) -> tuple[int, int, int]:
+def _column_digests(columns: Mapping[str, Any]) -> tuple[int, int, list[int]]:
     """Return the last three fields of INDEX. The columns of a row with responses describe those, not its problem."""
     original = rows.original_row(columns)
     reply = next((value for value in columns.values() if isinstance(value, Reply)), None)
     kept = {name: value for name, value in columns.items() if value is not None and value is not reply}
     others = rows.text_digest(repr(sorted(without_paths(kept).items())))
     response_columns = {find_column(original, field) for field in ("response", "chosen", "responses")} - {None}
+    response_columns -= columns.keys() - {"answer"}  # which the parser has left to the rewards
     has_responses = response_columns != {"answer"} and bool(response_columns or reply is not None)
     problem = 0 if has_responses or is_sample(columns) else rows.text_digest(repr((others, reply)))
-    return problem, others if reply is None else rows.text_digest(reply), subset_digest(columns) or others
+    return problem, others if reply is None else rows.text_digest(reply), cell_digests(columns)
 
 
 class _RowReader:

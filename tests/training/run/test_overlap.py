@@ -155,10 +155,17 @@ def test_rl_keeps_the_last_label_of_a_sorted_file(column, prepare):
     assert sum(prompt.columns["id"] >= 450 for prompt in trained) >= 35
 
 
-def test_rl_keeps_the_last_group_of_a_file_that_is_sorted_by_another_column(prepare):
-    rows = [{"prompt": f"q{number}", "answer": f"a{number}", "topic": number // 50} for number in range(500)]
-    trained = prepare("rl", rows, validation_split_percentage=10).train
-    assert sum(prompt.columns["topic"] == 9 for prompt in trained) >= 35
+@pytest.mark.parametrize("stage", ["sft", "rm", "rl"])
+@pytest.mark.parametrize("is_sorted", [True, False])
+def test_only_a_file_that_is_sorted_by_any_column_is_sampled(stage, is_sorted, prepare):
+    def row(number):
+        topic = number // 50 if is_sorted else number % 10
+        return as_row(stage, f"q{number}", f"a{number}") | {"id": number, "data_source": "mine", "topic": topic}
+
+    held_out = read_back(stage, prepare(stage, list(map(row, range(500))), validation_split_percentage=10).eval)
+    num_last = sum(int(prompt[1:]) >= 450 for prompt, _ in held_out)
+    assert len(held_out) == 50
+    assert num_last in (range(16) if is_sorted else [50])
 
 
 @pytest.mark.parametrize(
@@ -173,8 +180,9 @@ def test_an_id_does_not_make_responses_separate_problems(responses, prepare):
     assert not {prompt.text for prompt in prepared.eval} & {prompt.text for prompt in prepared.train}
 
 
-def test_the_answers_of_a_task_are_separate_problems(prepare):
-    rows = [{"prompt": "Guess", "answer": f"n{number}"} for number in range(30)]
+@pytest.mark.parametrize(("column", "as_value"), [("answer", str), ("answers", str.split), ("outputs", str.split)])
+def test_the_answers_of_a_task_are_separate_problems(column, as_value, prepare):
+    rows = [{"prompt": "Guess", column: as_value(f"n{number}")} for number in range(30)]
     assert len(prepare("rl", rows[:25], eval_rows=rows[24:]).eval) == 5
 
 
