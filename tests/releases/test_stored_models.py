@@ -6,7 +6,6 @@ from tests.releases import LAYOUTS, RELEASES, outputs, unpack
 
 
 @pytest.mark.parametrize("archive", [*RELEASES, LAYOUTS])
-@pytest.mark.exhaustive_cases(*RELEASES[1:-1])
 def test_archived_models_give_their_recorded_outputs(archive, tmp_path):
     unpack(archive, tmp_path)
     recorded = {line["model"]: line for line in outputs.recorded() if line["archive"] == archive}

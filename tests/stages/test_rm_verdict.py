@@ -185,7 +185,6 @@ def test_a_model_of_shuffled_labels_is_called_so_by_every_later_stage(policy, tm
     assert found["text"].partition(",")[0] in (tmp_path / "report.html").read_text()
 
 
-@pytest.mark.exhaustive
 def test_a_continued_model_cannot_win_with_rows_that_it_was_trained_on(train, policy, pairs):
     options = {"train__max_steps": 1, "optim__lr": 1e-9, "data__validation_split_percentage": 0}
     first = train("first", words_from(policy, rm_words(pairs, **options)))

@@ -394,7 +394,7 @@ def explore(num_examples):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_examples", [2, pytest.param(40, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("num_examples", [3, pytest.param(40, marks=pytest.mark.exhaustive)])
 def test_no_sequence_of_steps_loses_a_result(num_examples):
     explore(num_examples)
 

@@ -131,7 +131,7 @@ def test_the_peak_of_the_gold_is_delivered_until_a_longer_run_beats_it(ppo, root
 
 
 @pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=pytest.mark.distributed)])
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_cases("2")
 def test_the_last_eligible_policy_is_delivered_when_a_run_collapses_also_after_a_kill(
     ppo, root, tmp_path, num_ranks, notice_handler
 ):

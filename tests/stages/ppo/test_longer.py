@@ -156,7 +156,6 @@ def run_with_little_room(ranks, **case):
         return run(ranks, **case)
 
 
-@pytest.mark.exhaustive
 def test_a_full_disk_costs_only_the_final_state(ppo, tmp_path, run_on_ranks):
     run_dir = tmp_path / "run"
     words = ppo.words(*SMALL, "ppo.num_iterations=1", "ppo.result=best")

@@ -94,7 +94,6 @@ def test_spaced_checkpoints_resume_bitwise_and_have_moments_only_during_training
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_longer_schedule_does_not_reuse_the_responses_of_a_lost_policy(raft, tmp_path):
     words = ("raft.optimizer=continue", "optim.schedule=linear", "optim.lr=0.02", "train.save_every=0")
     raft.run(tmp_path / "whole", *words, "raft.num_iterations=4")

@@ -54,7 +54,6 @@ def on_small_gpu(run_dir, max_tokens):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_failures_in_each_phase_leave_the_weights_unchanged(runs, tmp_path):
     options = ["ppo.num_iterations=4", "train.save_every=1", "train.micro_batch_size=auto", "ppo.frozen=shard"]
     options += [f"reward.sources=[{{path: {runs.run('rm', 'rm')}}}]", "data.num_held_out=0"]

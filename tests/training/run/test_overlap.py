@@ -95,7 +95,6 @@ def draw_rows(chance):
 
 @pytest.mark.parametrize("split", ["percentage", "mixture", "auto", "named"])
 @pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.exhaustive_cases("dpo-*", "kto-*", "r?-auto", "r?-mixture")
 def test_training_loses_only_the_split_and_no_evaluated_row_is_trained(stage, split, sides):
     for seed in range(4):
         chance = random.Random(f"{stage} {split} {seed}")

@@ -59,7 +59,6 @@ def inject(run_dir, step, fault, rank):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-@pytest.mark.exhaustive
 def test_two_ranks_finish_despite_a_fault_in_each_step(ppo, options, tmp_path):
     options = [*options, "deepspeed=zero3"]
     run_dir = tmp_path / "run"
