@@ -55,7 +55,7 @@ def assert_same(a: list[Response], b: list[Response]) -> None:
 
 
 @pytest.mark.parametrize("kind", [*ARCHS, *OTHERS])
-@pytest.mark.exhaustive_cases("gpt_neox", "qwen3", "mistral")
+@pytest.mark.exhaustive_cases("gpt2", "gpt_neo*", "qwen*", "mistral")
 def test_responses_are_the_same_in_any_batch_and_token_by_token(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     model, asked = model_of(kind), requests(16)
     if kind == "gpt2":  # no positions to spare for rows that are not running: the last token is not read

@@ -67,6 +67,7 @@ def ppo(tmp_path_factory: Any, run_on_ranks: Any) -> Runs:
     [["deepspeed=zero3", "generation.vllm.tensor_parallel=2"], ["lora=r16", "ppo.sharing=hydra"]],
     ids=["full", "hydra"],
 )
+@pytest.mark.exhaustive_cases("*hydra")
 def test_log_probabilities_agree_after_every_update(ppo: Runs, engine: list[str], tmp_path: Path, words: Any) -> None:
     ppo.run(tmp_path / "run", *engine, *words, "optim.lr=0.01", "ppo.importance_cap=2", ranks=2)
     gaps = [line["rollout/logprob_gap"] for line in lines(tmp_path / "run")]
@@ -155,6 +156,7 @@ def test_an_adapter_writes_the_same_file_with_either_engine_and_with_both(
     assert (tmp_path / "both" / "responses.jsonl").read_text() == (tmp_path / "own" / "responses.jsonl").read_text()
 
 
+@pytest.mark.exhaustive
 def test_policies_are_compared_with_one_engine_at_a_time(
     ppo: Runs, adapter: Path, python: str, tmp_path: Path, run_on_ranks: Any
 ) -> None:
