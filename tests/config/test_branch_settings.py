@@ -49,6 +49,7 @@ def differences(one, two):
         ("grpo generation=hot --config-dir=conf", "grpo generation=sample", ["generation.temperature"]),
     ],
 )
+@pytest.mark.exhaustive_cases("*-changed[1356]")
 def test_only_what_the_user_sets_differs(tmp_path, before, after, changed):
     stage, *words = before.split()
     parent = start(stage, [*INPUTS, *words, "run_dir=parent"], tmp_path)

@@ -69,7 +69,7 @@ def reference(stack, defaults):
     return defaults | {key: value for _, values in steps for key, value in values.items()}
 
 
-@pytest.mark.parametrize("seeds", [range(120), pytest.param(range(120, 600), marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 600), marks=pytest.mark.exhaustive)], ids=str)
 def test_the_later_layer_wins(seeds, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     defaults = {key: value for key, value in flatten(compose_stage("sft", []).values) if value != {}}

@@ -59,6 +59,7 @@ def backward_counting(engine, loss):
 
 
 @pytest.mark.parametrize(("stage", "lora"), [(2, False), (3, False), (3, True)])
+@pytest.mark.exhaustive_cases("3-True")
 def test_gradients_equal_those_without_recomputation(ranks, stage, lora):
     plain = four_blocks(lora)
     for lengths, _ in PASSES:

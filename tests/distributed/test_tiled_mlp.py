@@ -156,6 +156,7 @@ def train_supervised(ranks, stage, pairs, folder):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("stage", ["sft", "rm"])
+@pytest.mark.exhaustive_cases("rm")
 def test_supervised_stages_train_alike(run_on_ranks, stage, pairs, tmp_path):
     run_on_ranks(1, f"{__name__}:train_supervised", stage=stage, pairs=pairs, folder=tmp_path)
 

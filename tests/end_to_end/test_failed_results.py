@@ -38,6 +38,7 @@ def rl_command(inputs, name, source, num_iterations, run_dir):
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.exhaustive_cases("[3-9]", "1?")
 def test_a_tiny_rl_run_succeeds(seed, inputs, tmp_path):
     source = f"{{path: {inputs.reward}}}" if seed % 2 else inputs.letters
     command = rl_command(inputs, ("ppo", "grpo", "raft")[seed % 3], source, 1 + seed % 5, tmp_path / "run")
@@ -68,6 +69,7 @@ def test_a_diverged_run_fails_until_it_is_accepted(sft, capsys):
 
 
 @pytest.mark.parametrize("stage", ["dpo", "kto", "distill"])
+@pytest.mark.exhaustive_cases("kto")
 def test_other_stages_fail_only_at_an_excessive_rate(stage, inputs, policy, pairs, tmp_path):
     words = [stage, f"model.path={policy}", *QUIET]
     if stage == "distill":

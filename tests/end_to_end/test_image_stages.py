@@ -67,6 +67,7 @@ def changed(before, after):
     ],
     ids=["none", "connector", "all"],
 )
+@pytest.mark.exhaustive_cases("connector")
 def test_sft_on_two_ranks_has_the_loss_and_gradient_of_the_plain_model(qwen, tmp_path, part, zero, trained):
     options = (f"model.train_vision={part}", "optim.weight_decay=0", f"data.eval_path={qwen.data['sft']}")
     metrics = qwen.run(tmp_path, "sft", *options, *zero, ranks=2)
@@ -83,6 +84,7 @@ def test_sft_on_two_ranks_has_the_loss_and_gradient_of_the_plain_model(qwen, tmp
     assert [len(row.get("images", ())) for row in samples] == [1, 1, 0, 2]
 
 
+@pytest.mark.exhaustive
 def test_llava_as_published_trains_a_tower_whose_last_block_is_unused(tmp_path, run_on_ranks):
     llava = Runs("llava", tmp_path, run_on_ranks, write_old_checkpoint)
     run_dir = tmp_path / "run"
@@ -178,6 +180,7 @@ def grpo_with_gaps(ranks, run_dir, overrides):
 
 
 @pytest.mark.parametrize("part", ["none", "all"])
+@pytest.mark.exhaustive_cases("none")
 def test_grpo_trains_on_the_distribution_that_it_sampled_from(qwen, tmp_path, run_on_ranks, part):
     options = qwen.options("grpo", "ppo.kl_coef=0", f"model.train_vision={part}", *ZERO3)
     first, second = run_on_ranks(2, f"{__name__}:grpo_with_gaps", run_dir=str(tmp_path), overrides=options)[0]

@@ -86,7 +86,7 @@ def answer(sample):
 
 
 @pytest.mark.parametrize("library", ["openai", "agents_sdk", "langchain"])
-@pytest.mark.exhaustive_cases("langchain")
+@pytest.mark.exhaustive_cases("agents_sdk", "langchain")
 def test_the_example_agents_train_the_tokens_of_environment_tools(library):
     """The template opens a reasoning block and renders the reasoning, which LangChain does not send back."""
     product = '<tool_call>\n{"name":"calculate","arguments":{"expression":"6 * 7"}}\n</tool_call>'
@@ -135,6 +135,7 @@ def test_streams_give_the_agents_sdk_the_same_turns_in_both_apis(tmp_path):
     assert found[0].episode.agent.num_mismatches == 0
 
 
+@pytest.mark.exhaustive
 def test_smolagents_gives_a_sequence_for_each_turn():
     script = [call("calculate", expression="6 * 7"), call("final_answer", answer="42") + "Observation: made up"]
     config = {"agent": f"{EXAMPLES}/with_smolagents.py:run", "extra_prompt_tokens": 8000}

@@ -331,6 +331,7 @@ def test_status_and_report_follow_the_chain(rlhf, capsys):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.exhaustive_cases(*RELEASES[1:-1])
 def test_runs_of_a_release_are_outdated_only_after_a_change(release, tmp_path, monkeypatch):
     unpack(release, tmp_path / "made")
     monkeypatch.chdir((tmp_path / "made").rename(tmp_path / "moved"))
@@ -376,6 +377,7 @@ def function_source(options):
     ],
 )
 @pytest.mark.usefixtures("any_hub_name")
+@pytest.mark.exhaustive_cases("sft-data*-True", "dpo-*-False", "ppo-*-False")
 def test_another_value_of_a_variable_is_like_an_edit(rlhf, monkeypatch, name, key, option, is_finished):
     start = [name] if key == "model.path" else [name, "model.path=base"]
     command = [*start, option.replace("VALUE", "${oc.env:CHOICE}")]

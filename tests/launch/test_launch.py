@@ -108,6 +108,7 @@ def test_ranks_meet_out_of_reach_and_one_that_gives_no_answer_ends_them(tmp_path
 
 
 @pytest.mark.parametrize("num_nodes", [1, 2])
+@pytest.mark.exhaustive_cases("2")
 def test_all_ranks_start_again_when_one_asks_for_it(tmp_path, num_nodes):
     nodes = [{"num_processes": 1, "nodes": 2, "node_rank": node} for node in range(2)] if num_nodes == 2 else [TWO]
     jobs = [Job(tmp_path, {"do": "restart", "rank": 1, "times": 1}, launch) for launch in nodes]
@@ -117,6 +118,7 @@ def test_all_ranks_start_again_when_one_asks_for_it(tmp_path, num_nodes):
 
 
 @pytest.mark.parametrize(("fault", "num_nodes"), [("restart", 2), ("crash", 1), ("kill", 1)])
+@pytest.mark.exhaustive_cases("kill-1")
 def test_a_failure_after_completion_neither_fails_nor_restarts_the_run(tmp_path, fault, num_nodes):
     nodes = [{"num_processes": 1, "nodes": 2, "node_rank": node} for node in range(2)] if num_nodes == 2 else [TWO]
     jobs = [Job(tmp_path, {"do": fault, "rank": 1, "times": 1, "completes": True}, launch) for launch in nodes]
@@ -164,6 +166,7 @@ def test_a_stop_saves_and_ends_every_rank_and_a_stray_machine_none(tmp_path: Pat
     ("target", "signum"),
     [("group", signal.SIGUSR1), ("agent", signal.SIGUSR2), ("rank", signal.SIGUSR1), ("all", signal.SIGUSR2)],
 )
+@pytest.mark.exhaustive_cases("all-*")
 def test_a_warning_signal_to_any_process_saves_and_stops(tmp_path: Path, target: str, signum: int) -> None:
     job = Job(tmp_path, {"do": "train"}, TWO, start_new_session=True)
     job.wait_for_files("in_loop_0", "in_loop_1")

@@ -4,6 +4,7 @@ import importlib
 import subprocess
 import sys
 
+import pytest
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from rlhf_cli.launch import worker
@@ -46,6 +47,7 @@ def test_saving_a_model_does_not_import_deepspeed(tmp_path, monkeypatch):
     assert "deepspeed" not in sys.modules
 
 
+@pytest.mark.exhaustive
 def test_a_process_that_has_imported_a_stage_reports_no_leaks():
     program = "from rlhf_cli.launch.worker import _imported; _imported('rlhf_cli.stages.sft')"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -38,6 +38,7 @@ def composed_values(*words):
         ("train.max_steps=7", "train.max_steps", 7, ["sft", "rm"]),
     ],
 )
+@pytest.mark.exhaustive_cases("logging.*", "launch=*", "train.seed=*", "ppo.num_iterations=*")
 def test_an_option_reaches_the_stages_that_have_it_and_changes_no_other(word, key, value, stages, new_project):
     before = composed_values()
     after = composed_values(word)
@@ -76,6 +77,7 @@ def test_a_skipped_option_has_its_new_value_in_a_reference(reference, word, expe
 
 
 @pytest.mark.parametrize("word", ["model.path=other", "model={path: other}", "data.path=rows.jsonl"])
+@pytest.mark.exhaustive_cases("model.path=*")
 def test_one_input_for_several_stages_is_rejected(word, new_project):
     with pytest.raises(ConfigError) as raised:
         check_chain(CHAIN, [*TINY, word])
@@ -102,6 +104,7 @@ def test_a_chains_config_is_shown_with_the_arguments_that_it_would_run_with(new_
 
 
 @pytest.mark.parametrize("word", ["evaluate.seed=3", "train.sede=2", "train.seed=x", "launch=slrum"])
+@pytest.mark.exhaustive_cases("train.sede=*", "train.seed=*")
 def test_an_option_that_no_stage_of_the_chain_accepts_is_rejected(word, new_project):
     with pytest.raises(ConfigError, match=word.partition("=")[0]):
         check_chain(CHAIN, [*TINY, word])

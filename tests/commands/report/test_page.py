@@ -316,6 +316,7 @@ CASES = [
 
 @pytest.mark.parametrize(("route", "order", "kind"), CASES)
 @pytest.mark.parametrize("gains", [LOSS, LARGE], ids=["loss", "gain"])
+@pytest.mark.exhaustive_cases("gain-[!r]*", "*-relative*-average", "loss-[!r]*-average", "loss-merged-*-branch")
 def test_a_loss_removes_the_advice_however_the_policy_was_evaluated(gains, route, order, kind, tmp_path, monkeypatch):
     base = supervised(tmp_path / "base")
     start = supervised(tmp_path / "sft", base)

@@ -35,6 +35,7 @@ pytestmark = pytest.mark.distributed
 # A CPU has no memory plan. tests/training/plan/test_advice.py types the plans of GPUs.
 TRAINING_RULES = [rule for rule in RULES if STAGES[command_for(rule)[0]].trains]
 SHOWN_RULES = [rule for rule in TRAINING_RULES if rule.options]
+TYPED_IN_CI = {"sft-batch_size", "sft-rate", "ppo-rate", "raft-kl_coef"}
 COMMANDS = sorted({command_for(rule) for rule in TRAINING_RULES})
 # Adam's usual epsilon would turn the rounding of a gradient near 0 into a whole step.
 COMMON = ["logging.tensorboard=false", "logging.progress=none", "optim.eps=1e-5"]
@@ -136,6 +137,7 @@ def assert_same_training(first, second, start):
 
 
 @pytest.mark.parametrize("rule", SHOWN_RULES, ids=rule_id)
+@pytest.mark.exhaustive_cases(*({rule_id(rule) for rule in SHOWN_RULES} - TYPED_IN_CI))
 def test_typing_a_shown_line_gives_the_same_training(trained, rule):
     command = command_for(rule)
     automatic = trained(*command)
@@ -143,6 +145,7 @@ def test_typing_a_shown_line_gives_the_same_training(trained, rule):
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
+@pytest.mark.exhaustive_cases("* *", "rm", "dpo", "kto", "distill", "grpo")
 def test_typing_a_shown_line_leaves_a_finished_run_as_it_is(trained, command):
     run_dir = trained(*command)
     everything = as_arguments(shown_values(lines_of(run_dir))).split()
@@ -166,6 +169,7 @@ def entries_in(text, title):
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
+@pytest.mark.exhaustive_cases("* *")
 def test_the_dry_run_the_log_the_report_and_the_trackers_agree(trained, command, capsys):
     run_dir = trained(*command)
     said, tracked = trained.outputs[run_dir]
@@ -191,6 +195,7 @@ def test_a_run_prints_only_its_rates_its_kl_coefficient_and_its_lengths(trained)
 
 
 @pytest.mark.parametrize("stage", ["ppo", "grpo"])
+@pytest.mark.exhaustive_cases("grpo")
 def test_the_raw_scale_gives_the_same_training_with_a_large_kl_and_truncated_responses(trained, stage):
     command = (stage, "ppo.ppo_epochs=1", "optim.lr=0.02", "generation.max_new_tokens=8", "ppo.missing_eos=last")
     automatic = trained(*command)
@@ -213,6 +218,7 @@ def test_an_unnormalized_run_measures_its_coefficient_on_the_first_rewards(train
     assert read_metrics(branch)[-1]["objective/kl_coef"] == first["objective/kl_coef"]
 
 
+@pytest.mark.exhaustive
 def test_a_branch_takes_the_coefficient_on_the_scale_that_its_parent_has_shown(trained):
     command = ("ppo", "optim.lr=0.02", "generation.max_new_tokens=8", "ppo.missing_eos=last")
     parent = trained(*command)

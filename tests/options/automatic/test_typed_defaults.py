@@ -77,11 +77,13 @@ def halves(keys):
 
 
 @pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.exhaustive_cases("rm", "dpo", "kto", "grpo", "distill")
 def test_every_option_of_a_stage(stage):
     assert changes_by_typing(stage, halves) == {}
 
 
 @pytest.mark.parametrize("command", VARIANTS)
+@pytest.mark.exhaustive_cases("ppo * lora=*", "ppo * ppo.kl_coef=*", "grpo *", "raft *", "dpo *")
 def test_each_option_of_the_rules_in_other_commands(command):
     rules = rules_of(STAGES[command.split()[0]].stage)
     read = {key for rule in rules for key in (*rule.options, *rule.dependencies)}
