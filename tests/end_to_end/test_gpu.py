@@ -157,7 +157,7 @@ def bytes_held(lora: LoraConfig, group: str, num_layers: int) -> tuple[int, int]
     ("lora", "group", "num_layers"),
     [(True, "zero2", 12), (False, "zero1", 12), (False, "zero2_offload", 4), (False, "zero3", 32)],
 )
-@pytest.mark.exhaustive_cases("*-zero3-*")
+@pytest.mark.exhaustive_cases("*-zero1-*", "*-zero3-*")
 def test_the_dry_run_says_what_a_7b_holds(lora: bool, group: str, num_layers: int) -> None:
     held, said = apart(bytes_held, LoraConfig(enabled=lora, r=16, alpha=32), group, num_layers)
     assert said == pytest.approx(held, rel=0.1)

@@ -32,12 +32,9 @@ from tests.support.handoff_runs import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
-IN_CI = [
-    Variant("transformers", "newline", lora=True, is_padded=True),
-    Variant("peft", "eos", is_tied=True, pad="<eos>"),
-    Variant("rlhf", "mark", is_tied=True, is_padded=True),
-]
-OTHERS = [
+IN_CI = [Variant("transformers", "newline", lora=True, is_padded=True)]
+TIED = [Variant("peft", "eos", is_tied=True, pad="<eos>"), Variant("rlhf", "mark", is_tied=True, is_padded=True)]
+OTHERS = TIED + [
     Variant(maker, ending, lora, number % 4 < 2, number % 3 > 0, "<pad>" if number % 5 else "<eos>")
     for number, (maker, ending, lora) in enumerate(
         product(["transformers", "peft", "openrlhf", "rlhf"], ENDINGS, [False, True])
@@ -86,7 +83,6 @@ def follow_reward_model(project, variant, small):
 @pytest.mark.parametrize(
     "variant", [*IN_CI, *(pytest.param(v, marks=pytest.mark.exhaustive) for v in OTHERS if v not in IN_CI)], ids=str
 )
-@pytest.mark.exhaustive_cases("peft-*")
 def test_a_model_means_the_same_after_every_handoff(variant, project):
     small = write_model(project.folder / "small", variant)
     policy = write_model(project.folder / "policy", variant, 16 * variant.is_padded)

@@ -132,7 +132,7 @@ def run_recorded(ranks, **arguments):
 
 
 @pytest.mark.parametrize("name", FORMS)
-@pytest.mark.exhaustive_cases("trims", "absent", "only_reward_model_gets_chatml", "transcript_*", "keeps", "pads")
+@pytest.mark.exhaustive_cases("trims", "absent", "only_reward_model_gets_chatml", "transcript*", "keeps", "pads")
 def test_every_stage_gives_a_reward_model_the_same_ids(name, tmp_path, run_on_ranks):
     form = FORMS[name]
     tokenizer = form.make_tokenizer()

@@ -73,6 +73,7 @@ def test_a_task_that_ignores_the_seed_is_reported(root, notice_handler):
         ("raft", ["raft.batch_size=2"], "iteration_*/generated.jsonl"),
     ],
 )
+@pytest.mark.exhaustive_cases("raft-*")
 def test_each_group_of_a_run_gets_one_new_task(root, run_on_ranks, tmp_path, stage, options, files):
     runs = Runs(stage, tmp_path, run_on_ranks)
     runs.policy = root / "caller"

@@ -189,6 +189,7 @@ def test_the_manuals_job_script_saves_and_requeues(cluster, tmp_path, launcher):
     until(lambda: "JobState=CANCELLED" in cluster.run("login", "scontrol", "show", "job", number))
 
 
+@pytest.mark.exhaustive
 def test_an_allocation_gives_all_its_gpus_to_the_ranks(cluster: Cluster, tmp_path: Path) -> None:
     """Also when the launcher runs on a machine that has none, and when they were asked for by task."""
     for options in ["--gpus-per-node=2", "--cpus-per-task=2"], ["--gpus-per-task=1", "--ntasks-per-node=2"]:

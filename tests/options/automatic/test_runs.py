@@ -35,7 +35,7 @@ pytestmark = pytest.mark.distributed
 # A CPU has no memory plan. tests/training/plan/test_advice.py types the plans of GPUs.
 TRAINING_RULES = [rule for rule in RULES if STAGES[command_for(rule)[0]].trains]
 SHOWN_RULES = [rule for rule in TRAINING_RULES if rule.options]
-TYPED_IN_CI = {"sft-batch_size", "sft-rate", "ppo-rate", "raft-kl_coef"}
+TYPED_IN_CI = {"sft-batch_size", "ppo-rate", "raft-kl_coef"}
 COMMANDS = sorted({command_for(rule) for rule in TRAINING_RULES})
 # Adam's usual epsilon would turn the rounding of a gradient near 0 into a whole step.
 COMMON = ["logging.tensorboard=false", "logging.progress=none", "optim.eps=1e-5"]

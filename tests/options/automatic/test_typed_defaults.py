@@ -83,7 +83,7 @@ def test_every_option_of_a_stage(stage):
 
 
 @pytest.mark.parametrize("command", VARIANTS)
-@pytest.mark.exhaustive_cases("ppo * lora=*", "ppo * ppo.kl_coef=*", "grpo *", "raft *", "dpo *")
+@pytest.mark.exhaustive_cases("ppo * lora=*", "ppo * ppo.kl_coef=*", "grpo *", "raft *", "dpo *", "sft *")
 def test_each_option_of_the_rules_in_other_commands(command):
     rules = rules_of(STAGES[command.split()[0]].stage)
     read = {key for rule in rules for key in (*rule.options, *rule.dependencies)}
