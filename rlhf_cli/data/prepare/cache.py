@@ -32,7 +32,7 @@ INFO = "info.json"
 # Columns of end positions, which begin with a 0, and the column that they index.
 ENDS_IN = {"offsets": "input_ids", "groups": "ranks", "image_offsets": "image_digests"}
 # The parser version, in every entry's name. Raise it when the same files and settings give other tokens or digests.
-READING = 12
+READING = 13
 # Options that are not in an entry's digest by name. Files, images, template and filters enter it by content, and the
 # others do not change the tokens. Every other option of `data` is in it.
 BESIDE_TOKENS = {

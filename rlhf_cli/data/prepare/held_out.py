@@ -34,7 +34,7 @@ FREQUENT_FRACTION = 0.02
 SORTED_BY_CHANCE = 1e-3  # at most this fraction of shuffled files look sorted by any one of their values
 
 DIGESTS = ("prompt", "row", "label")  # `row` covers all texts in any order; `label` is the first response
-MOST_CELLS = 16
+MOST_CELLS = 32
 CELLS_FIELD = ("cells", "<u2", MOST_CELLS)  # see `cell_digests`; values that collide only form a random group
 KEYS = np.dtype(
     [*((name, "<u8") for name in DIGESTS), CELLS_FIELD, ("entry", "<i4"), ("rank", "<f8"), ("num_texts", "<i4")]
@@ -136,18 +136,30 @@ def _units(keys: np.ndarray, numbers: np.ndarray) -> np.ndarray:
 
 
 def cell_digests(columns: Mapping[str, Any]) -> list[int]:
-    """Return a short digest for each of a row's first MOST_CELLS columns with a text or a number, padded with 0."""
-    cells = [cell for cell in columns.items() if isinstance(cell[1], str | int | float)][:MOST_CELLS]
-    return [text_digest(repr(cell)) % 2**16 for cell in cells] + [0] * (MOST_CELLS - len(cells))
+    """Return MOST_CELLS short digests of a row's texts and numbers with their names, the least nested first; 0 pads."""
+    cells = list(columns.items())
+    digests: set[int] = set()
+    for name, value in cells:
+        if isinstance(value, Mapping):
+            cells += [(f"{name}.{key}", item) for key, item in value.items()]
+        elif isinstance(value, list):
+            cells += [(name, item) for item in value[:MOST_CELLS]]
+        elif isinstance(value, str | int | float):
+            digests.add(text_digest(f"{name}={value}") % 2**16)
+        if len(digests) == MOST_CELLS:
+            break
+    return [*digests, *[0] * (MOST_CELLS - len(digests))]
 
 
 def _is_sorted(keys: np.ndarray, units: np.ndarray, is_held_out: np.ndarray) -> bool:
     """Whether a prompt, label or cell has more held-out units than shuffling would give it, by Chernoff's bound."""
     firsts = np.unique(units, return_index=True)[1]
     usual = is_held_out[firsts].mean()
-    for digests in (*(keys[name] for name in DIGESTS), *keys["cells"].T) if 0 < usual < 1 else ():
-        _, groups, sizes = np.unique(digests[firsts], return_inverse=True, return_counts=True)
-        own = np.clip(np.bincount(groups, is_held_out[firsts]) / sizes, usual, 1 - 1e-12)
+    for name in (*DIGESTS, "cells") if 0 < usual < 1 else ():
+        digests = keys[name][firsts].reshape(len(firsts), -1)
+        places = np.nonzero(digests)
+        _, groups, sizes = np.unique(digests[places], return_inverse=True, return_counts=True)
+        own = np.clip(np.bincount(groups, is_held_out[firsts][places[0]]) / sizes, usual, 1 - 1e-12)
         divergence = own * np.log(own / usual) + (1 - own) * np.log((1 - own) / (1 - usual))
         chances = np.exp(-sizes * divergence)[sizes >= MANY_ROWS]
         if (chances * len(chances) < SORTED_BY_CHANCE).any():

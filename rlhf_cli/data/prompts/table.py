@@ -136,7 +136,7 @@ def _column_digests(columns: Mapping[str, Any]) -> tuple[int, int, list[int]]:
     response_columns -= columns.keys() - {"answer"}  # which the parser has left to the rewards
     has_responses = response_columns != {"answer"} and bool(response_columns or reply is not None)
     problem = 0 if has_responses or is_sample(columns) else rows.text_digest(repr((others, reply)))
-    return problem, others if reply is None else rows.text_digest(reply), cell_digests(columns)
+    return problem, others if reply is None else rows.text_digest(reply), cell_digests(kept)
 
 
 class _RowReader:

@@ -154,17 +154,25 @@ def test_rl_keeps_the_last_label_of_a_sorted_file(column, prepare):
     assert sum(prompt.columns["id"] >= 450 for prompt in trained) >= 35
 
 
+TOPICS = {
+    "unsorted": lambda number: {"topic": number % 10},
+    "plain": lambda number: {"topic": number // 50},
+    "list": lambda number: {"tags": [str(number // 50)]},
+    "nested": lambda number: {"meta": {"index": number, "topic": number // 50}},
+    "small, after gaps": lambda number: {"note": "x" if number % 2 else None, "topic": number // 485},
+}
+
+
 @pytest.mark.parametrize("stage", ["sft", "rm", "rl"])
-@pytest.mark.parametrize("is_sorted", [True, False])
-def test_only_a_file_that_is_sorted_by_any_column_is_sampled(stage, is_sorted, prepare):
+@pytest.mark.parametrize("topics", TOPICS)
+def test_only_a_file_that_is_sorted_by_any_column_is_sampled(stage, topics, prepare):
     def row(number):
-        topic = number // 50 if is_sorted else number % 10
-        return as_row(stage, f"q{number}", f"a{number}") | {"id": number, "data_source": "mine", "topic": topic}
+        return as_row(stage, f"q{number}", f"a{number}") | {"id": number, "source": "mine", **TOPICS[topics](number)}
 
     held_out = read_back(stage, prepare(stage, list(map(row, range(500))), validation_split_percentage=10).eval)
     num_last = sum(int(prompt[1:]) >= 450 for prompt, _ in held_out)
     assert len(held_out) == 50
-    assert num_last in (range(16) if is_sorted else [50])
+    assert num_last in ([50] if topics == "unsorted" else range(16))
 
 
 @pytest.mark.parametrize(
