@@ -138,7 +138,8 @@ def _units(keys: np.ndarray, numbers: np.ndarray) -> np.ndarray:
 def cell_digests(columns: Mapping[str, Any]) -> list[int]:
     """Return MOST_CELLS short digests of a row's texts and numbers with their names, the least nested first; 0 pads."""
     cells = list(columns.items())
-    digests: set[int] = set()
+    filled = sorted(str(name) for name, value in cells if value is not None)
+    digests = {text_digest(str(filled)) % 2**16}  # the rows that lack a value are a group too
     for name, value in cells:
         if isinstance(value, Mapping):
             cells += [(f"{name}.{key}", item) for key, item in value.items()]

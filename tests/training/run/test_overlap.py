@@ -159,6 +159,7 @@ TOPICS = {
     "plain": lambda number: {"topic": number // 50},
     "list": lambda number: {"tags": [str(number // 50)]},
     "nested": lambda number: {"meta": {"index": number, "topic": number // 50}},
+    "absent": lambda number: {"topic": number % 3} if number < 450 else {},
     "small, after gaps": lambda number: {"note": "x" if number % 2 else None, "topic": number // 485},
 }
 
