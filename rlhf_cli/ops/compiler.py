@@ -6,7 +6,7 @@ runs with and without gradients and under checkpointing, and these passes round 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from types import FunctionType
 from typing import Any
 
@@ -21,19 +21,20 @@ INDUCTOR_OPTIONS = {
 _compiled: dict[Hashable, Callable[..., Any]] = {}
 
 
-def compile_function(function: Callable[..., Any]) -> Callable[..., Any]:
+def compile_function(function: Callable[..., Any], varying: Sequence[Sequence[int]] = ()) -> Callable[..., Any]:
     """Compile a function for arguments that differ only in the first dimension of their tensors.
 
-    This is the only call of torch.compile.
+    `varying` names other dimensions instead, for each of the first arguments. This is the only call of torch.compile.
     """
     # torch keeps at most eight versions per code object, so each use gets a copy of the code.
     own = FunctionType(function.__code__.replace(), function.__globals__, closure=function.__closure__)
     compiled = torch.compile(own, fullgraph=True, dynamic=False, options=dict(INDUCTOR_OPTIONS))
 
     def call(*args: Any) -> Any:
-        for argument in args:
-            if isinstance(argument, Tensor) and argument.dim() > 1:
-                torch._dynamo.maybe_mark_dynamic(argument, 0)
+        for place, argument in enumerate(args):
+            if isinstance(argument, Tensor):
+                for dimension in varying[place] if varying else range(argument.dim() > 1):
+                    torch._dynamo.maybe_mark_dynamic(argument, dimension)
         return compiled(*args)
 
     return call

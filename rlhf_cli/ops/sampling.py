@@ -8,6 +8,10 @@ Shapes: B rows, V vocabulary.
 
 from __future__ import annotations
 
+import math
+import operator
+from collections.abc import Callable
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -26,6 +30,7 @@ GOLDEN_32 = 0x9E3779B9 - (1 << 32)
 UNIT = 2.0**-31 * (1 - 2.0**-24)
 # Elements of noise computed at a time on a CPU: three fp32 buffers of them stay in a core's cache.
 CPU_CHUNK = 1 << 16
+MISS_CHANCE = 1e-12  # that top_p takes the likeliest token for want of another candidate
 COMPILED = "samples_compiled"  # a model has this attribute once distributed/compiled/ has checked the kernels
 
 
@@ -63,18 +68,27 @@ def draw_tokens(
     """One token for each row of logits (B, V) fp32, which are divided by the temperature in place -> (B,) int64.
 
     keys (B, 2) and tokens (V,) as for gumbel_noise. Of equal logits the lowest token wins at temperature 0.
-    compiled: one kernel reads the logits once, and stores no noise.
+    top_k: the k largest stay, and all that equal the k-th. top_p: of those, the likeliest stay whose probabilities
+    together first reach top_p, the one that crosses it included; of equal ones the lower token comes first
+    (Holtzman et al., arXiv 1904.09751). compiled: one kernel reads the logits once, and stores no noise.
     """
     if sampling.temperature == 0:
         return logits.argmax(-1)
     if sampling.temperature != 1:
         logits.div_(sampling.temperature)
-    logits = filter_logits(logits, sampling.top_k, sampling.top_p)
-    if compiled:
-        return run_compiled(_noisy_argmax, logits, keys, tokens)
-    rows = len(logits) if logits.device.type != "cpu" else max(1, CPU_CHUNK // logits.shape[1])
-    chunks = zip(logits.split(rows), keys.split(rows), strict=True)
-    return torch.cat([_noisy_argmax(chunk, chunk_keys, tokens) for chunk, chunk_keys in chunks])
+    if 0 < sampling.top_k < logits.shape[-1]:
+        logits = logits.masked_fill(logits < logits.topk(sampling.top_k).values[:, -1:], -torch.inf)
+    run: Callable[..., Tensor] = run_compiled if compiled else operator.call
+
+    def draw(own: Tensor, own_keys: Tensor) -> Tensor:
+        if sampling.top_p == 1:
+            return run(_noisy_argmax, own, own_keys, tokens)
+        return _best_in_nucleus(own, run(_noisy, own, own_keys, tokens), sampling.top_p, run)
+
+    if compiled or logits.device.type != "cpu":
+        return draw(logits, keys)
+    rows = max(1, CPU_CHUNK // logits.shape[1])
+    return torch.cat([draw(*chunk) for chunk in zip(logits.split(rows), keys.split(rows), strict=True)])
 
 
 def log_partition(logits: Tensor, temperature: float, compiled: bool = False) -> Tensor:
@@ -85,31 +99,41 @@ def log_partition(logits: Tensor, temperature: float, compiled: bool = False) ->
 
 
 def _noisy_argmax(logits: Tensor, keys: Tensor, tokens: Tensor) -> Tensor:
-    """`tokens` must stay an input: Inductor treats an `arange` as an index, whose products do not wrap at 32 bits."""
-    return gumbel_noise(keys, tokens).add_(logits).argmax(-1)
+    return _noisy(logits, keys, tokens).argmax(-1)
 
 
 def _logsumexp(logits: Tensor) -> Tensor:
     return logits.logsumexp(-1)
 
 
-def filter_logits(logits: Tensor, top_k: int, top_p: float) -> Tensor:
-    """Logits (B, V) with -inf for the tokens that may not be drawn.
+def _noisy(logits: Tensor, keys: Tensor, tokens: Tensor) -> Tensor:
+    """`tokens` must stay an input: Inductor treats an `arange` as an index, whose products do not wrap at 32 bits."""
+    return gumbel_noise(keys, tokens).add_(logits)
 
-    top_k: the k largest stay, and all that equal the k-th. top_p: of those, the likeliest stay whose probabilities
-    together first reach top_p, the one that crosses it included; of equal ones the lower token comes first
-    (Holtzman et al., arXiv 1904.09751).
+
+def _best_in_nucleus(logits: Tensor, noisy: Tensor, top_p: float, run: Callable[..., Tensor]) -> Tensor:
+    """The argmax of noisy logits (B, V) among the tokens of top_p, without sorting the vocabulary.
+
+    The largest noisy logits are samples without replacement, so one of the first few is in the nucleus. In the order of
+    their logits, a bisection finds those that are.
     """
-    if 0 < top_k < logits.shape[-1]:
-        smallest = logits.topk(top_k).values[:, -1:]
-        logits = logits.masked_fill(logits < smallest, float("-inf"))
-    if top_p < 1:
-        ordered, order = logits.sort(descending=True, stable=True)
-        shares = ordered.softmax(-1)
-        before = shares.cumsum(-1) - shares
-        dropped = torch.zeros_like(logits, dtype=torch.bool).scatter_(1, order, before >= top_p)
-        logits = logits.masked_fill(dropped, float("-inf"))
-    return logits
+    count = min(logits.shape[1], math.ceil(math.log(MISS_CHANCE) / math.log1p(-top_p)))
+    candidates = torch.cat([noisy.topk(count, sorted=False).indices, logits.argmax(1, keepdim=True)], 1).sort().values
+    candidates = candidates.gather(1, logits.gather(1, candidates).argsort(descending=True, stable=True))
+    shares = logits.softmax(1)
+    last = torch.zeros_like(candidates[:, :1])  # of those that are known to be inside
+    for power in reversed(range(count.bit_length())):
+        tried = (last + 2**power).clamp(max=count)
+        last = tried.where(run(_share_before, logits, shares, candidates.gather(1, tried)) < top_p, last)
+    is_inside = torch.arange(count + 1, device=logits.device) <= last
+    return candidates.gather(1, noisy.gather(1, candidates).where(is_inside, -torch.inf).argmax(1, keepdim=True))[:, 0]
+
+
+def _share_before(logits: Tensor, shares: Tensor, token: Tensor) -> Tensor:
+    """The probability (B, 1) of all tokens that are likelier than `token` (B, 1), or as likely and lower."""
+    own = logits.gather(1, token)
+    is_lower = torch.arange(logits.shape[1], device=logits.device) < token
+    return shares.where((logits > own) | ((logits == own) & is_lower), 0).sum(1, keepdim=True)
 
 
 def mix_64(x: np.ndarray) -> np.ndarray:

@@ -143,7 +143,7 @@ class Driver:
         return generation.num_rounds > before or not self.board.is_finished
 
     def _may_continue(self) -> bool:
-        if self.is_stopping or (self._num_polls % sampler.LOOKS_PER_POLL == 0 and self.should_stop()):
+        if self.is_stopping or (self._num_polls % sampler.ROUNDS_PER_POLL == 0 and self.should_stop()):
             raise StopRequested
         self._num_polls += 1
         self.board.update(self.generation.num_rounds)

@@ -32,12 +32,15 @@ class Counts:
 
     Attributes:
         slots: Summed over the decode steps; `used_slots` of them held a response.
+        sampled: Tokens. With drafts, each of the `sampling_slots`, whose response had not yet ended, may give several.
         prefilled: Tokens; the model had read `prefilled_again` of them before, in the same response or episode.
     """
 
     decode_steps: int = 0
     slots: int = 0
     used_slots: int = 0
+    sampled: int = 0
+    sampling_slots: int = 0
     prefill_passes: int = 0
     prefilled: int = 0
     prefilled_again: int = 0

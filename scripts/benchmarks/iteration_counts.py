@@ -4,6 +4,7 @@
     python scripts/benchmarks/iteration_counts.py ppo raft              a stage alone has its default options
     python scripts/benchmarks/iteration_counts.py grpo/qwen3_8b ppo.lag=0
     python scripts/benchmarks/iteration_counts.py grpo/qwen3_8b --response 4400
+    python scripts/benchmarks/iteration_counts.py grpo/qwen3_8b --prompt 4000
 
 Lengths are invented, independent and log-normal. Prompts average 150 tokens, and responses 450 before the limit, which
 is the recipe's or 2,048. The batch size, the memory plan, the scheduler, the built-in engine and the division into
@@ -44,7 +45,7 @@ from harness.counted_engines import (
     TOKEN_BYTES,
     CountedBuiltin,
     CountedVllm,
-    Length,
+    Script,
     attention_seconds,
     stubbed_sampler,
 )
@@ -127,6 +128,7 @@ class Iteration(NamedTuple):
     read_cache: float
     needed_cache: float
     checkpoint_seconds: float
+    rows_per_step: float
 
     @property
     def total(self) -> Phase:
@@ -137,21 +139,32 @@ class Iteration(NamedTuple):
         return self.total.seconds + self.checkpoint_seconds
 
 
-def count_iteration(run: str, overrides: Sequence[str] = (), mean_response: int = MEAN_RESPONSE) -> Iteration:
+def count_iteration(
+    run: str,
+    overrides: Sequence[str] = (),
+    mean_response: int = MEAN_RESPONSE,
+    prompt_length: int | None = None,
+    acceptance: float = 0.0,
+) -> Iteration:
     """Count STAGE or STAGE/RECIPE. Raises ConfigError."""
-    config, estimate, options = plan(run, overrides)
-    periods = generate(config, estimate, cache(partial(response_length, mean_response)))
+    config, estimate, options = plan(run, overrides, prompt_length or LONGEST_PROMPT)
+    script = Script(cache(partial(response_length, mean_response)), acceptance)
+    periods = generate(config, estimate, script, prompt_length)
 
     def mean(count: Callable[[Period], float]) -> float:
         return sum(period.weight * count(period) for period in periods) / config.iterations.num_iterations
+
+    def counted(name: str) -> float:
+        return mean(lambda period: sum(getattr(tally, name) for ranks in period.generations for tally in ranks))
 
     by_period = [(period.weight / config.iterations.num_iterations, count_generation(period)) for period in periods]
     phases = {name: total_of(own[name].times(weight) for weight, own in by_period) for name in by_period[0][1]}
     # With a lag, the simulated iterations may generate more or fewer tokens than they use. A whole run does not.
     num_sampled = phases["decoding"].needed
-    used = num_sampled / mean(lambda period: sum(tally.sampled for ranks in period.generations for tally in ranks))
+    used = num_sampled / counted("sampled")
     phases["decoding"] = phases["decoding"].times(used)._replace(needed=num_sampled)
-    phases["sampling"] = Phase(0, 0, 0, cost.sampling_seconds(SIZE, config, num_sampled / WORLD_SIZE))
+    num_drawn = num_sampled + used * counted("drafted")
+    phases["sampling"] = Phase(0, 0, 0, cost.sampling_seconds(SIZE, config, num_drawn / WORLD_SIZE))
     tokens = mean(lambda period: num_tokens(period.batch))
     first = periods[0]
     for name, phase in count_passes(config, estimate, with_random_tokens(first.batch)).items():
@@ -160,19 +173,21 @@ def count_iteration(run: str, overrides: Sequence[str] = (), mean_response: int 
     phases["held-out scores"] = evaluation.times(mean(lambda period: bool(period.held_out)))
     num_responses = mean(lambda period: len(period.batch + period.held_out))
     phases["host"] = Phase(0, 0, 0, cost.host_seconds(config, num_responses, num_sampled / num_responses))
-    read_cache = used * mean(lambda period: sum(tally.cached for ranks in period.generations for tally in ranks))
+    read_cache = used * counted("cached")
     needed_cache = mean(lambda period: sum(map(cache_reads, period.batch + period.held_out)))
     saving = checkpoint_seconds(config, estimate.checkpoint, total_of(phases.values()).seconds)
-    return Iteration(config, options, phases, tokens, read_cache, needed_cache, saving)
+    num_rows = used * counted("running") / WORLD_SIZE / phases["decoding"].passes
+    return Iteration(config, options, phases, tokens, read_cache, needed_cache, saving, num_rows)
 
 
-def plan(run: str, overrides: Sequence[str]) -> tuple[Any, Any, str]:
+def plan(run: str, overrides: Sequence[str], longest_prompt: int) -> tuple[Any, Any, str]:
     """The config with its memory plan, the plan's estimate, and the options that it has chosen."""
     stage, _, recipe = run.partition("/")
     with tempfile.TemporaryDirectory() as folder:
         policy = write_model(Path(folder, "policy"), copy.deepcopy(LLAMA3_1_8B))
         reward = write_model(Path(folder, "reward"), reward_config(LLAMA3_1_8B, None), "ForSequenceClassification")
-        words = [f"model.path={policy}", "data.path=prompts.jsonl", "data.max_prompt_length=1024"]
+        words = [f"model.path={policy}", "data.path=prompts.jsonl"]
+        words.append(f"data.max_prompt_length={max(1024, longest_prompt)}")
         words.append("generation.vllm.tensor_parallel=1")
         words.append(f"conf={recipe}" if recipe else f"generation.max_new_tokens={LONGEST_RESPONSE}")
         if not compose_stage(stage, words).config.reward.sources:
@@ -185,7 +200,7 @@ def plan(run: str, overrides: Sequence[str]) -> tuple[Any, Any, str]:
         facts = data_facts(requested, BUNDLE.template.name, BUNDLE, NUM_PROMPTS)
         config = apply_phase(Resolver(requested), RulePhase.DATA, requested, facts)
         config = with_engine(with_micro_batch(config, WORLD_SIZE), engine)
-        workload = RlWorkload(config, BUNDLE, LONGEST_PROMPT, WORLD_SIZE, for_gpu=True)
+        workload = RlWorkload(config, BUNDLE, longest_prompt, WORLD_SIZE, for_gpu=True)
         choice = choose(workload, config, requested, Hardware(USABLE[80]), None)
         config = with_overrides(config, choice.overrides)
         return config, workload.estimate(config, USABLE[80]), choice.arguments
@@ -202,9 +217,9 @@ def response_length(mean: int, sample: int) -> int:
     return log_normal(np.random.default_rng(sample), mean, RESPONSE_SIGMA)
 
 
-def invent_prompts(count: int, seed: int) -> list[Prompt]:
+def invent_prompts(count: int, seed: int, length: int | None) -> list[Prompt]:
     random = np.random.default_rng(seed)
-    lengths = [min(LONGEST_PROMPT, log_normal(random, MEAN_PROMPT, PROMPT_SIGMA)) for _ in range(count)]
+    lengths = [length or min(LONGEST_PROMPT, log_normal(random, MEAN_PROMPT, PROMPT_SIGMA)) for _ in range(count)]
     return [Prompt(random.integers(0, 8, n, np.int32), None, "", {}, "", row) for row, n in enumerate(lengths)]
 
 
@@ -214,19 +229,19 @@ def with_random_tokens(samples: Sequence[Sample]) -> list[Sample]:
     return as_samples([(sample.prompt_ids, random.integers(0, 8, sample.num_sampled)) for sample in samples])
 
 
-def generate(config: Any, estimate: Any, length: Length) -> list[Period]:
+def generate(config: Any, estimate: Any, script: Script, prompt_length: int | None) -> list[Period]:
     """Generate in the memory that the plan leaves."""
     added = estimate.phases["generate"]
-    new_engine: Callable[[], Any] = partial(CountedBuiltin, length)
+    new_engine: Callable[[], Any] = partial(CountedBuiltin, script)
     if estimate.vllm is not None:
         assert config.generation.vllm.tensor_parallel == 1, "the rates are for one vLLM per GPU"
         max_rows = GPU_ROWS if config.generation.batch_size == "auto" else config.generation.batch_size
         max_tokens = (added["vLLM"] - estimate.vllm.weights - estimate.vllm.workspace) // TOKEN_BYTES
-        new_engine = partial(CountedVllm, length, max_rows, max_tokens, -added["offloaded"])
+        new_engine = partial(CountedVllm, script.length, max_rows, max_tokens, -added["offloaded"])
     free = USABLE[80] - CUDA_CONTEXT - sum(estimate.at_rest.values()) - added.get("gathered", 0)
-    held_out = invent_prompts(config.eval.num_prompts, 1)
+    held_out = invent_prompts(config.eval.num_prompts, 1, prompt_length)
     with stubbed_sampler(free, USABLE[80]):
-        return generate_run(config, invent_prompts(NUM_PROMPTS, 0), held_out, new_engine, WORLD_SIZE)
+        return generate_run(config, invent_prompts(NUM_PROMPTS, 0, prompt_length), held_out, new_engine, WORLD_SIZE)
 
 
 def count_generation(period: Period) -> dict[str, Phase]:
@@ -423,6 +438,7 @@ def summary(run: str, iteration: Iteration) -> dict[str, str]:
         "lag": str(plan.lag),
         "iterations": str(plan.num_iterations),
         "responses": f"{plan.num_responses:,}",
+        "rows per step": f"{iteration.rows_per_step:.0f}",
         "estimated tokens/s per GPU": f"{iteration.tokens / iteration.seconds / WORLD_SIZE:,.0f}",
         "estimated minutes": f"{plan.num_iterations * iteration.seconds / 60:.0f}",
     }
@@ -432,6 +448,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("stages", nargs="*", help="ppo, grpo, raft or STAGE/RECIPE; KEY=VALUE applies to all of them")
     parser.add_argument("--response", type=int, default=MEAN_RESPONSE, help="the mean length before the limit")
+    parser.add_argument("--prompt", type=int, help="the length of every prompt")
+    parser.add_argument("--acceptance", type=float, default=0.0, help="the chance of a drafted token; 0 = no drafts")
     options = parser.parse_intermixed_args()
     words = options.stages
     overrides = [word for word in words if "=" in word or word.startswith("~")]
@@ -440,7 +458,7 @@ def main() -> None:
         if run.partition("/")[0] not in RUNS:
             parser.error(f"{run}: the stage must be ppo, grpo or raft")
         try:
-            iteration = count_iteration(run, overrides, options.response)
+            iteration = count_iteration(run, overrides, options.response, options.prompt, options.acceptance)
         except ConfigError as error:
             parser.error(str(error))
         print(describe(run, iteration), flush=True)

@@ -73,4 +73,4 @@ def test_grpo_with_a_lag_samples_from_the_policy(finished, name):
     _, run_dir, events = finished(name, "grpo")
     assert logged(run_dir, "rollout/logprob_gap")[0] < 0.03
     assert min(logged(run_dir, "grad_norm")) > 0
-    assert ("graph" in events) == name.startswith("qwen"), "the others have short sliding windows"
+    assert "graph" in events

@@ -25,7 +25,7 @@ SMALL_CACHE = """
 import pytest
 from tests.support.rollout_cases import use_small_cache
 
-use_small_cache(pytest.MonkeyPatch(), 400)
+use_small_cache(pytest.MonkeyPatch(), 400, page_tokens=16)
 """
 
 
@@ -53,7 +53,7 @@ def assert_same_training(found, expected, tolerance=1):
         assert logged(found, name) == pytest.approx(logged(expected, name), rel=tolerance * relative), name
 
 
-def test_grpo_with_a_lag_and_a_cache_that_changes_its_shape(node, rlhf, tmp_path):
+def test_grpo_with_a_lag_and_a_cache_that_preempts_rows(node, rlhf, tmp_path):
     source = reward(tmp_path, SMALL_CACHE + REWARD)
     run_dir = rlhf(node._replace(num_gpus=2), "run", GRPO, source, "ppo.lag=1", "launch.num_processes=2")
     assert fallbacks(run_dir) == []

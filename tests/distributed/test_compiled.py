@@ -22,7 +22,8 @@ from rlhf_cli.models.lora import add_lora, merged_copies
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler, fused, low_rank, onednn
 from rlhf_cli.options.schema import LoraConfig
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
+from rlhf_cli.rollout.builtin.decoder import open_decoder
+from rlhf_cli.rollout.builtin.graphs import Graphs
 from tests.support import rollout_cases, simulated_gpu
 from tests.support.dist_cases import make
 from tests.support.families import FAMILIES, family_model
@@ -408,11 +409,13 @@ def test_only_the_steps_of_a_graph_decode_with_the_compiled_kernels(ranks, stage
         probe.compile_model(engine.module, engine.forward, True, ranks, lines.append, twin=engine.unhooked)
         calls.clear()
         with gathered_for_generation(engine) as generating, torch.no_grad():
-            for kind in (InPlaceDecoder, GraphDecoder):
-                decoder = kind(plain_model(generating), 2, 16)
-                decoder.prefill(list(tokens.numpy()))
-                assert not calls
-                torch.testing.assert_close(decoder.step(tokens[:, -1]), expected)
+            decoder = open_decoder(plain_model(generating), 2, 16, 2)
+            decoder.prefill(list(tokens.numpy()))
+            step = lambda: (decoder.step(tokens[:, -1:], torch.full((2, 1), tokens.shape[1] - 1))[:, 0], None)
+            torch.testing.assert_close(step()[0], expected)
+            assert not calls
+            with mock.patch.object(Graphs, "_graph", return_value=None):  # as in the first step of a shape
+                torch.testing.assert_close(Graphs(decoder.model, list).run((2, 1), step), expected)
     assert set(calls) == {"norm_formula", "gate_formula", "rotation_formula"}
     assert ("adapters" in lines[0]) == (stage == 2), "ZeRO-3 gathers a weight when its module is called"
 

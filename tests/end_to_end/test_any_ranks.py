@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.distributed]
 NUM_DRAWS = int(os.environ.get("RLHF_TEST_DRAWS", "2"))
 SEED = int(os.environ.get("RLHF_TEST_SEED", "0"))
 RESULTS = ("metrics.jsonl", "scores.jsonl", "responses.jsonl", "samples/**/*.jsonl")
-ABOUT_SPEED = re.compile(r"perf/|seconds|rollout/(prefill|decode_steps|slot_use)")
+ABOUT_SPEED = re.compile(r"perf/|seconds|rollout/(prefill|decode_steps|slot_use|tokens_per_step)")
 
 
 @pytest.fixture(scope="module")

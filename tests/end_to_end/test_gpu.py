@@ -27,7 +27,7 @@ from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.options.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
 from rlhf_cli.reporting import metrics as flops
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.rollout.builtin import capacity, sampler
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runs.directory import freeze
 from tests.support import ROOT, simulated_gpu
@@ -187,7 +187,7 @@ def held_while_writing(gigabytes: int) -> tuple[int, int, int, int, int]:
     simulated_gpu.install_shapes(1)
     told: list[int] = []
     others: list[int] = []
-    sampler.gather_objects = lambda room: (told.append(room), [room, *others])[1]  # a group for shapes brings nothing
+    capacity.gather_objects = lambda room: (told.append(room), [room, *others])[1]  # a group for shapes brings nothing
     torch.nn.functional.scaled_dot_product_attention = lambda query, *_, **__: torch.empty_like(query)
     with torch.device("cuda"):  # as wide as 7B
         model = new_model(LlamaConfig(architectures=["LlamaForCausalLM"], num_hidden_layers=4), torch.bfloat16, 0)
@@ -195,7 +195,7 @@ def held_while_writing(gigabytes: int) -> tuple[int, int, int, int, int]:
     torch.cuda.mem_get_info = lambda device=None: (size - simulated_gpu.held.now, size)  # type: ignore[assignment]
     simulated_gpu.held.peak = 0
     opened = sampler.open_decoder
-    sampler.open_decoder = lambda model, count, columns: (rows.append(count), opened(model, count, columns))[1]
+    sampler.open_decoder = lambda model, count, *sizes: (rows.append(count), opened(model, count, *sizes))[1]
     requests = [Request(np.full(600, 5 + i, np.int32), i, 4 + 4 * (i % 2)) for i in range(150)]
     config = RolloutConfig(max_new_tokens=8)
     write = lambda requests: sampler.generate(model.eval(), tiny_tokenizer(), requests, config, [], 0)

@@ -31,12 +31,12 @@ from rlhf_cli.models.vision.features import probe_image
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import TESTED_MODELS
 from rlhf_cli.options.schema import LoraConfig, RolloutConfig, TrainableConfig
-from rlhf_cli.rollout.builtin import decoder, kernels, sampler
+from rlhf_cli.rollout.builtin import kernels, sampler
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.training.rl.forward import collate_responses, collate_shared, predict_tokens
 from tests.support.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
-from tests.support.rollout_cases import use_small_cache
+from tests.support.rollout_cases import run_ahead, use_small_cache
 
 CPU = torch.device("cpu")
 # The parts of each prompt: a text, or the seed of an image. The first two differ in their image alone.
@@ -152,13 +152,13 @@ def test_greedy_tokens_and_their_logprobs_are_those_of_the_plain_model(family):
     check_generation(family)
 
 
-def test_steps_of_fixed_shapes_continue_the_positions_after_an_image(qwen, monkeypatch):
-    monkeypatch.setattr(sampler, "open_decoder", decoder.GraphDecoder)
+def test_queued_steps_continue_the_positions_after_an_image(qwen, monkeypatch):
+    run_ahead(monkeypatch)
     check_generation(qwen)
 
 
-def test_positions_after_an_image_survive_a_change_of_the_caches_shape(qwen, monkeypatch):
-    use_small_cache(monkeypatch, 6 * max(len(prompt.token_ids) for prompt, _ in qwen.prompts))
+def test_positions_after_an_image_survive_in_a_small_cache(qwen, monkeypatch):
+    use_small_cache(monkeypatch, 2 * max(len(prompt.token_ids) for prompt, _ in qwen.prompts))
     check_generation(qwen, batch_size="auto")
 
 

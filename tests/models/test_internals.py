@@ -154,16 +154,6 @@ def test_nested_tensors_are_mapped_in_pairs():
     assert of_torch.map_tensors(torch.add, (one, {"a": one}), (one, {"a": 2 * one})) == (2, {"a": 3})
 
 
-def test_subclasses_can_be_skipped():
-    class Marked(torch.Tensor):
-        pass
-
-    marked = torch.ones(1).as_subclass(Marked)
-    assert type(marked + 1) is Marked
-    with of_torch.without_subclass_dispatch():
-        assert type(marked + 1) is torch.Tensor
-
-
 def test_amx_is_found_only_where_linux_lists_it():
     with open("/proc/cpuinfo", encoding="utf-8") as file:
         assert of_torch.cpu_has_amx() in (False, "amx_tile" in file.read())

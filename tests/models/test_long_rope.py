@@ -1,5 +1,6 @@
 """With LongRoPE, each row gets what transformers computes for it alone."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -13,13 +14,13 @@ from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.options.schema.generation import SamplingConfig
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
-from rlhf_cli.rollout.builtin.long_rope import with_long_rope
-from rlhf_cli.rollout.builtin.sampler import generate
-from rlhf_cli.rollout.request import Request
+from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
+from rlhf_cli.rollout.builtin.sampler import generate, open_slots
+from rlhf_cli.rollout.generation import Demand
+from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.training.run.model.attention import prepare_attention
 from tests.support.families import family_model
+from tests.support.rollout_cases import run_ahead
 from tests.support.tiny_models import tiny_tokenizer
 
 CPU = torch.device("cpu")
@@ -72,32 +73,31 @@ def test_training_follows_vllm(max_model_len, short_factor):
     assert (why_not_shared(model, model, CPU) is None) == (max_model_len > LIMIT)
 
 
-@pytest.mark.parametrize("kind", [InPlaceDecoder, GraphDecoder])
+@pytest.mark.parametrize("is_ahead", [False, True])
 @torch.no_grad()
-def test_each_step_has_the_logits_of_its_row_alone(kind):
+def test_each_token_has_the_logits_of_its_row_alone(is_ahead, monkeypatch):
+    """Rows cross the limit in a step or between turns, and beside one with the same prompt that has not."""
+    if is_ahead:
+        run_ahead(monkeypatch)
     model = phi()
-    decoder = with_long_rope(kind(model, 5, 40))
-    lengths = {}  # of the running rows, by the number of their text
-
-    def join(new, prefixes=()):
-        lengths.update(new)
-        return decoder.prefill([TEXTS[text, :length].numpy() for text, length in new.items()], prefixes).num_cached
-
-    def step(count):
-        for _ in range(count):
-            contexts = [TEXTS[text, :length] for text, length in lengths.items()]
-            found = decoder.step(torch.stack([ids[-1] for ids in contexts]))
-            torch.testing.assert_close(found, torch.cat([model(ids[None]).logits[:, -1] for ids in contexts]))
-            lengths.update({text: length + 1 for text, length in lengths.items()})
-
-    join({0: 3, 1: 5, 2: LIMIT + 2, 3: LIMIT + 1, 4: LIMIT - 2})
-    step(2)
-    assert decoder.copy_prefix(3, LIMIT) is None
-    prefixes = [decoder.copy_prefix(0, 3), decoder.copy_prefix(1, 5), decoder.copy_prefix(2, LIMIT + 1)]
-    decoder.keep(np.array([4, 3]))
-    lengths = {text: lengths[text] for text in (4, 3)}
-    assert join({0: LIMIT, 1: LIMIT + 2, 2: LIMIT + 5}, prefixes) == [3, 0, LIMIT + 1]
-    step(3)
+    sizes = [(3, 4), (3, LIMIT), (LIMIT - 2, 6), (LIMIT - 2, 2), (LIMIT, 3), (LIMIT + 1, 3), (LIMIT + 2, 2)]
+    asked = {key: Request(TEXTS[0, :length].numpy(), key, new) for key, (length, new) in enumerate(sizes)}
+    asked[7] = replace(asked[2], begun=NOTHING.extended([5, 6, 7], [0.0] * 3, 0))
+    room = Demand([Request(TEXTS[0, :1].numpy(), 0, 40)] * 8, max_episodes=8, version=0)
+    sampling = RolloutConfig(batch_size=3, stop=list("aeiou"))
+    with open_slots(model, tiny_tokenizer(), sampling, (), 0, room) as slots:
+        slots.submit(asked)
+        while slots.is_busy:
+            for key, response in slots.collect():
+                request = asked[key]
+                text = np.concatenate([request.prompt, response.token_ids])
+                for place in range(len(request.context), len(text)):
+                    expected = model(torch.tensor(text[None, :place])).logits[0, -1].log_softmax(-1)[text[place]]
+                    assert response.logprobs[place - len(request.prompt)] == pytest.approx(expected.item(), abs=1e-4)
+                assert response.ending != "length" or len(response.token_ids) == request.max_new_tokens
+                if len(text) <= LIMIT:
+                    asked[key] = Request(np.append(text, [5, 6]), 100 + key, 4)
+                    slots.submit({key: asked[key]})
 
 
 def test_greedy_responses_are_those_of_transformers():

@@ -19,7 +19,7 @@ from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.row_layout import enable_layouts
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.memory.estimate import MemoryEstimate, RowRoom, TrainingMemory, row_room, rows_at_once
+from rlhf_cli.models.memory.estimate import MemoryEstimate, TrainingMemory, rows_at_once
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
 from tests.support import ROOT
@@ -221,17 +221,7 @@ def test_a_plan_rejects_tiles_without_a_dense_mlp() -> None:
 
 def test_how_many_responses_fit_at_the_same_time() -> None:
     """LLaMA-7B in bf16: half a MiB of keys and values a token, 12 bytes of logits for each of 32,000 tokens."""
-    row, refilled = 2**19 * 300 + 12 * 32000, 2**19 * 450 + 12 * 32000
-    room = lambda free, responses, refill=True: row_room(
-        LlamaConfig(), torch.bfloat16, free, responses, columns=300, refill=refill, top_p=1.0
-    )
-    assert room(100 * row, 100) == (100, 100, 100 * row // refilled)
-    assert room(100 * row - 1, 100, refill=False) == (100, 99, 99)
-    sorted_too = row_room(LlamaConfig(), torch.bfloat16, 10**10, 100, columns=300, refill=False, top_p=0.9)
-    assert sorted_too.together == 10**10 // (2**19 * 300 + 40 * 32000)
-
-
-def test_responses_begin_together_if_all_fit() -> None:
-    assert rows_at_once(RowRoom(100, 100, 66)) == 100
-    assert rows_at_once(RowRoom(100, 99, 66)) == 66
-    assert rows_at_once(RowRoom(100, -3, -2)) == 1
+    row = 2**19 * 300 + 12 * 32000
+    fitting = lambda free, top_p=1.0: rows_at_once(LlamaConfig(), torch.bfloat16, free, 300, top_p)
+    assert [fitting(free) for free in (100 * row, 100 * row - 1, -row)] == [100, 99, 1]
+    assert fitting(10**12, top_p=0.9) == 10**12 // (2**19 * 300 + 20 * 32000)

@@ -14,7 +14,6 @@ from torch import Tensor
 from rlhf_cli.ops.sampling import (
     UNIT,
     draw_tokens,
-    filter_logits,
     gumbel_noise,
     row_keys,
     token_hashes,
@@ -93,13 +92,24 @@ def test_temperature_and_filters_are_used() -> None:
 
 def test_filters_by_hand() -> None:
     # shares 0.4, 0.3, 0.2, 0.1 in the order 2, 0, 3, 1
-    logits = torch.tensor([[0.3, 0.1, 0.4, 0.2]]).log()
-    kept = lambda top_k, top_p: (filter_logits(logits, top_k, top_p) > -INF)[0].nonzero()[:, 0].tolist()
+    logits = np.log([0.3, 0.1, 0.4, 0.2]).tolist()
+    kept = lambda top_k, top_p: sorted(set(draws(logits, keys(300), top_k=top_k, top_p=top_p)))
     assert [kept(k, 1.0) for k in (0, 1, 3, 9)] == [[0, 1, 2, 3], [2], [0, 2, 3], [0, 1, 2, 3]]
     # the token that crosses the share stays
     assert [kept(0, p) for p in (1e-9, 0.39, 0.41, 0.71)] == [[2], [2], [0, 2], [0, 2, 3]]
     # among the two likeliest the shares are 4/7 and 3/7
     assert [kept(2, p) for p in (0.5, 0.6)] == [[2], [0, 2]]
-    equal = torch.zeros(1, 4)
-    assert (filter_logits(equal, 2, 1.0) > -INF).all(), "what equals the k-th stays"
-    assert (filter_logits(equal, 0, 0.5) > -INF)[0].tolist() == [True, True, False, False], "lower tokens come first"
+    assert len(set(draws([0.0] * 4, keys(300), top_k=2))) == 4, "what equals the k-th stays"
+    assert set(draws([0.0] * 4, keys(300), top_p=0.5)) == {0, 1}, "lower tokens come first"
+
+
+@pytest.mark.parametrize("top_p", [0.02, 0.5, 0.9, 0.999])
+def test_top_p_draws_what_sorting_the_vocabulary_would(top_p):
+    """Logits in bf16 have many ties."""
+    logits = torch.randn(400, 2000, generator=torch.Generator().manual_seed(0)).mul(2).bfloat16().float()
+    ordered, order = logits.double().sort(descending=True, stable=True)
+    shares = ordered.softmax(-1)
+    is_dropped = (shares.cumsum(-1) - shares >= top_p).gather(1, order.argsort())
+    hashes = token_hashes(2000, CPU)
+    expected = (logits + gumbel_noise(keys(400), hashes)).masked_fill(is_dropped, -INF).argmax(-1)
+    assert torch.equal(draw_tokens(logits, keys(400), hashes, SamplingConfig(top_p=top_p)), expected)

@@ -20,13 +20,14 @@ def benchmarks(monkeypatch):
 
 def tallies(engine, *words):
     """For each generation of two iterations on two ranks, the tally of the rank with the long responses."""
-    from harness.counted_engines import CountedBuiltin, CountedVllm, stubbed_sampler
+    from harness.counted_engines import CountedBuiltin, CountedVllm, Script, stubbed_sampler
     from harness.counted_run import generate_run
 
     sizes = ["ppo.num_iterations=2", "ppo.rollout_batch_size=4", "generation.max_new_tokens=64", "train.eval_every=0"]
     config = api.compose("ppo", [*sizes, "data.eval_path=held_out.jsonl", *words])
     engines = {"own": CountedBuiltin, "vllm": partial(CountedVllm, max_rows=4, max_tokens=1000, offloaded_bytes=10**10)}
-    new_engine = partial(engines[engine], lambda sample: LENGTHS[sample % 4])
+    length = lambda sample: LENGTHS[sample % 4]
+    new_engine = partial(engines[engine], Script(length, 0) if engine == "own" else length)
     with stubbed_sampler(40 * 2**30, 80 * 2**30):
         periods = generate_run(config, PROMPTS[:8], PROMPTS[8:], new_engine, 2)
     assert [[sample.num_sampled for sample in period.batch] for period in periods] == [LENGTHS, LENGTHS, []]
@@ -34,26 +35,29 @@ def tallies(engine, *words):
 
 
 @pytest.mark.parametrize(
-    ("engine", "step", "fixed"), [("own", 8.03e-3, 0.016 + 2 * 0.07), ("vllm", 6.18e-3, 3.212 + 2)]
+    ("engine", "step", "fixed", "idle"), [("own", 8.03e-3, 0.016 + 2 * 0.07, 4), ("vllm", 6.18e-3, 3.212 + 2, 0)]
 )
-def test_a_batch_by_hand(engine, step, fixed):
-    """The fixed costs are a prefill pass and graphs of two rows and of one, or the weights' and trainer's transfers."""
+def test_a_batch_by_hand(engine, step, fixed, idle):
+    """The fixed costs are a prefill pass and graphs of two rows and of one, or the weights' and trainer's transfers.
+
+    The built-in engine has queued one more round of steps when it sees that a row has ended.
+    """
     with_held_out, batch, last_evaluation = tallies(engine)
     cached = sum(range(11, 11 + 8)) + sum(range(11, 11 + 40))
-    assert (batch.steps, batch.rows, batch.prefilled, batch.cached) == (40, 48, 20, cached)
-    assert batch.seconds == pytest.approx(40 * step + 20 * 4e-5 + cached * 2**17 / 2.7e12 + fixed, abs=3e-4)
+    assert (batch.steps, batch.rows, batch.prefilled, batch.cached) == (40 + idle, 48 + 2 * idle, 20, cached)
+    assert batch.seconds == pytest.approx((40 + idle) * step + 20 * 4e-5 + cached * 2**17 / 2.7e12 + fixed, abs=3e-4)
     assert batch.sampled == 48
     assert batch.prefill_attention_seconds == pytest.approx(2 * sum(range(11)) * 4 * 4096 * 32 / 300e12)
-    assert (with_held_out.steps, with_held_out.rows) == (40, 96)
+    assert (with_held_out.steps, with_held_out.rows) == (40 + idle, 96 + 4 * idle)
     assert last_evaluation == batch
 
 
-@pytest.mark.parametrize("engine", ["own", "vllm"])
-def test_a_paused_response_is_prefilled_again(engine):
+@pytest.mark.parametrize(("engine", "idle"), [("own", 4), ("vllm", 0)])
+def test_a_paused_response_is_prefilled_again(engine, idle):
     """The second batch starts in the two rows that are free after 8 steps, so its long response pauses at 32 tokens."""
     first, second, _ = tallies(engine, "ppo.lag=1", "generation.batch_size=4")
-    assert (first.steps, first.prefilled) == (40, 6 * 10)
-    assert (second.steps, second.prefilled) == (8, 10 + 32)
+    assert (first.steps, first.prefilled) == (40 + idle, 6 * 10)
+    assert (second.steps, second.prefilled) == (8 + 2 * idle, 10 + 32 - idle)
 
 
 @pytest.mark.parametrize("has_settled", [False, True])

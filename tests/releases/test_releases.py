@@ -43,7 +43,7 @@ INTERMEDIATE = RELEASES[1:-1]
 # By run: releases with a format of the checkpoint or the loop state that no other case of CI resumes.
 OTHER_FORMATS = {"sft": ("0.6.0",), "ppo": ("0.8.0", "0.9.0", "0.10.0", "0.11.0")}
 GAINS = ("eval_reward_before", "eval_gain", "eval_gain_stderr")
-UNSTABLE = ("alarm/", "rollout/prefilled_tokens", "rollout/slot_use", "rollout/decode_steps")
+UNSTABLE = ("alarm/", "rollout/prefilled_tokens", "rollout/slot_use", "rollout/decode_steps", "rollout/tokens_per")
 COMMANDS = {release: read_json(release, "commands.json") for release in RELEASES}
 
 

@@ -10,17 +10,16 @@ import torch
 from tokenizers import Tokenizer, decoders, models
 from torch import nn
 from transformers import AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
-from transformers.integrations import sdpa_attention
 
 from rlhf_cli.data.sample import Response
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.models.memory import estimate
 from rlhf_cli.options.schema import LoraConfig, SamplingConfig
-from rlhf_cli.rollout.builtin import decoder, ragged, sampler
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, fits_graphs, open_decoder
-from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attention
-from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
+from rlhf_cli.rollout.builtin import attention, decoder, drafts
+from rlhf_cli.rollout.builtin.decoder import PagedDecoder, open_decoder
+from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention
 from rlhf_cli.rollout.builtin.sampler import BatchLimit, OutOfGpuMemory
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.stops import (
@@ -32,9 +31,7 @@ from rlhf_cli.rollout.stops import (
     settled_text,
     token_pieces,
 )
-from tests.support import flash_stand_in
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
-from tests.support.notices import record_notices
 from tests.support.rollout_cases import (
     EOS,
     OTHERS,
@@ -45,6 +42,7 @@ from tests.support.rollout_cases import (
     one_by_one,
     requests,
     run,
+    run_ahead,
 )
 from tests.support.tiny_models import ARCHS, noisy, small_config, tiny_model, tiny_tokenizer
 
@@ -61,49 +59,29 @@ def test_responses_are_the_same_in_any_batch_and_token_by_token(kind: str, monke
     if kind == "gpt2":  # no positions to spare for rows that are not running: the last token is not read
         asked, model.config.n_positions = requests(24), 23
         model.transformer.wpe.weight.data = model.transformer.wpe.weight.data[:22]
-    monkeypatch.setattr(ragged, "BAND_PADDING", 3)
-    opened = open_decoder(model, 2, 8)
-    assert isinstance(opened, InPlaceDecoder)
+    monkeypatch.setitem(attention.BAND_PADDING, "cpu", 3)
+    monkeypatch.setattr(estimate, "PAGE_TOKENS", 4)
+    assert open_decoder(model, 2, 8, 4).reads_pages == (kind not in ("gpt_neo", "bloom"))
     alone = run(model, asked, batch_size=1)
     assert ids(alone) == [one_by_one(model, request) for request in asked]
     assert {response.ending for response in alone} == {"eos", "length"}
     for changes in ({"batch_size": 32}, {"batch_size": 5}, {"batch_size": 3, "refill": False}):
         assert_same(alone, run(model, asked[::-1], **changes)[::-1])
-        if kind in ARCHS:  # in steps of fixed shapes, which a GPU repeats as CUDA graphs
-            with monkeypatch.context() as patch:
-                patch.setattr(decoder, "GRAPH_COLUMNS", 8)
-                patch.setattr(sampler, "open_decoder", GraphDecoder)
-                assert_same(alone, run(model, asked, **changes))
+    run_ahead(monkeypatch)
+    assert_same(alone, run(model, asked, batch_size=5))
 
 
 def test_a_cpu_reads_little_of_the_padding_in_the_cache():
     model = tiny_model("llama")
     prompts = [np.full(length, 5) for length in (200, 190, 20, 10, 10)]
-    opened = open_decoder(model, 5, 256)
+    opened = open_decoder(model, 5, 256, 20)
     with torch.no_grad():
         opened.prefill(prompts)
+        opened.reserve(np.array([len(prompt) for prompt in prompts]))
         with torch.profiler.profile(record_shapes=True) as profile:
-            opened.step(torch.full((5,), 5))
+            opened.step(torch.full((5, 1), 5), torch.tensor([[len(prompt) - 1] for prompt in prompts]))
     keys = [event.input_shapes[1] for event in profile.events() if event.name == "aten::scaled_dot_product_attention"]
     assert [(rows, columns) for rows, _, columns, _ in keys] == [(2, 200), (3, 20)] * model.config.num_hidden_layers
-
-
-@pytest.mark.parametrize(("kind", "is_correct"), [("llama", True), ("gpt2", True), ("llama", False)])
-def test_graph_steps_read_the_cache_by_a_varlen_kernel_that_has_passed_its_check(kind, is_correct, monkeypatch):
-    def forward(*args, seqused_k, **options):
-        return flash_stand_in.forward(*args, seqused_k=seqused_k + (not is_correct), **options)
-
-    if kind == "llama" and not hasattr(sdpa_attention, "pack_gqa"):
-        pytest.skip("this transformers copies grouped keys before it calls SDPA")
-    model = model_of(kind)
-    asked = requests(16)
-    warnings = record_notices()
-    monkeypatch.setattr(decoder, "GRAPH_COLUMNS", 8)
-    monkeypatch.setattr(sampler, "open_decoder", GraphDecoder)
-    with flash_stand_in.varlen_on_cpu(forward) as calls:
-        assert ids(run(model, asked, batch_size=5)) == [one_by_one(model, request) for request in asked]
-    assert (len(calls) > 20) == is_correct
-    assert len(warnings) == (not is_correct)
 
 
 def test_a_prefill_pass_ends_before_its_padding_costs_more_than_another_pass():
@@ -117,15 +95,14 @@ def test_a_prefill_pass_ends_before_its_padding_costs_more_than_another_pass():
 
 def test_a_model_without_a_cache_is_refused() -> None:
     with pytest.raises(ModelError, match="KV cache"):
-        open_decoder(nn.Linear(2, 2), 2, 8)
+        open_decoder(nn.Linear(2, 2), 2, 8, 1)
 
 
 @pytest.mark.parametrize(
     ("batch_size", "draw"), [(2, {"temperature": 1.3, "top_p": 0.7}), (3, {"temperature": 0.6, "top_k": 5}), (32, {})]
 )
-def test_columns_move_when_the_cache_is_full_or_a_prompt_is_longer(batch_size: int, draw: dict[str, Any]) -> None:
-    """With two rows the third prompt reaches beyond the columns in use; then rows never end together, until the columns
-    have been used up twice. The model has an adapter, and is in training."""
+def test_rows_reuse_the_pages_of_those_that_have_ended(batch_size: int, draw: dict[str, Any]) -> None:
+    """The model has an adapter, and is in training."""
     model, rng = noisy(add_lora(tiny_model("llama"), LoraConfig(enabled=True, r=4), seed=0)), np.random.default_rng(2)
     with torch.no_grad():
         for parameter in model.parameters():
@@ -137,22 +114,17 @@ def test_columns_move_when_the_cache_is_full_or_a_prompt_is_longer(batch_size: i
     assert ids(run(model, asked, batch_size=batch_size, min_new_tokens=20, max_new_tokens=20, **draw)) == wanted
 
 
-def test_which_models_take_fixed_shapes() -> None:
-    assert all(fits_graphs(tiny_model(kind), 40) for kind in ARCHS)
-    assert not any(fits_graphs(model_of(kind), 40) for kind in OTHERS if kind != "lfm2"), "windows, alibi"
-    assert fits_graphs(model_of("mistral"), 6), "nothing is longer than the window"
-
-
 # --- ends
 
 
-@pytest.mark.parametrize(("steps", "refill"), [(1, False), (4, True)])
-def test_stop_strings_end_rows(steps: int, refill: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("refill", [False, True])
+def test_stop_strings_end_rows(refill: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Characters as tokens: a response ends with the last letter of the first stop string, even where rows run on for
     some steps behind their end, as on a GPU."""
     model, asked, stop = tiny_model("llama"), requests(40), ("e", "ll")
     free = run(model, asked)
-    monkeypatch.setitem(STEPS_PER_LOOK, "cpu", steps)
+    if refill:
+        run_ahead(monkeypatch)
     found = run(model, asked, ("ll",), stop=["e"], refill=refill)
     assert {response.ending for response in found} == {"eos", "stop", "length"}
     for whole, cut in zip(free, found, strict=True):
@@ -198,9 +170,11 @@ def test_long_prompts_leave_fewer_tokens_and_lose_their_beginning() -> None:
 
 
 @pytest.fixture
-def watched() -> tuple[PreTrainedModel, list[tuple[int, ...]]]:
+def watched(monkeypatch) -> tuple[PreTrainedModel, list[tuple[int, ...]]]:
     """A model, and the shape of the tokens in each of its forward passes."""
     model, shapes = tiny_model("llama"), []
+    open_decoder(model, 1, 1, 1)  # its probe is not counted
+    monkeypatch.setattr(drafts, "CHEAP_TOKENS", {})
     model.model.register_forward_pre_hook(lambda _m, _a, kw: shapes.append(kw["input_ids"].shape), with_kwargs=True)
     return model, shapes
 
@@ -246,7 +220,7 @@ def test_a_gpu_without_memory_left_says_what_to_set(monkeypatch: pytest.MonkeyPa
     def full(*args: Any) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB.")
 
-    monkeypatch.setattr(InPlaceDecoder, "step", full)
+    monkeypatch.setattr(PagedDecoder, "step", full)
     with pytest.raises(OutOfGpuMemory, match=r"12 responses .* set generation.batch_size=6$"):
         run(tiny_model("llama"), requests(20), batch_size=12)
 
@@ -256,30 +230,26 @@ def test_a_gpu_without_memory_left_says_what_to_set(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("kind", ["llama", "gpt_neox"])
 def test_bf16_steps_are_as_exact_as_the_fused_kernel(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: False)
     model = tiny_model(kind).to(torch.bfloat16)
     exact = tiny_model(kind)
     exact.load_state_dict(model.state_dict())
     prompts = [np.arange(3, 3 + n, dtype=np.int32) for n in (9, 20, 2)]
 
     def steps(of: PreTrainedModel) -> torch.Tensor:
-        opened = open_decoder(of, 3, 40)
+        opened = open_decoder(of, 3, 40, 3)
         opened.prefill(prompts)
-        tokens = torch.tensor([int(p[-1]) for p in prompts])
-        return torch.stack([opened.step(tokens) for _ in range(8)])
+        tokens, positions = torch.tensor([[[p[-1]] for p in prompts], [[len(p) - 1] for p in prompts]])
+        return torch.stack([opened.step(tokens, positions + step) for step in range(8)])
 
     with torch.no_grad():
+        monkeypatch.setattr(attention, "prefers_fp32", lambda query: False)
         fused, wanted = steps(model), steps(exact)
-        exact.config._attn_implementation = "flash_attention_2"  # which would copy all keys and values in every step
+        exact.config._attn_implementation = "flash_attention_2"  # which would copy all keys and values without padding
         with fast_decoding_attention(exact):
             assert exact.config._attn_implementation == "sdpa"
         assert exact.config._attn_implementation == "flash_attention_2", "training goes on with it"
-        with fast_decoding_attention(model):
-            assert model.config._attn_implementation == SINGLE_QUERY
-            quick = steps(model)
-        monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: True)
-        with fast_decoding_attention(model):
-            assert model.config._attn_implementation == "sdpa"
+        monkeypatch.setattr(attention, "prefers_fp32", lambda query: True)
+        quick = steps(model)
     error = lambda found: (found - wanted).abs().mean().item()
     assert 0 < error(quick) < 1.2 * error(fused)
     assert not torch.equal(quick, fused), "two kernels, two roundings"

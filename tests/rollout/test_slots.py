@@ -14,10 +14,9 @@ import torch
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.distributed import board
 from rlhf_cli.distributed.ranks import barrier
+from rlhf_cli.models.memory import estimate
 from rlhf_cli.options.schema import RolloutConfig
-from rlhf_cli.rollout.builtin import decoder, sampler
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder
-from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
+from rlhf_cli.rollout.builtin import drafts, sampler
 from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.generation import Demand
@@ -33,11 +32,18 @@ from tests.support.rollout_cases import (
     one_by_one,
     requests,
     run,
+    run_ahead,
     use_small_cache,
 )
 from tests.support.tiny_models import ARCHS, noisy
 
 KINDS = [*ARCHS, *OTHERS]
+
+
+@pytest.fixture(autouse=True)
+def without_drafts(monkeypatch):
+    """These tests count steps."""
+    monkeypatch.setattr(drafts, "CHEAP_TOKENS", {})
 
 
 def opened(model, asked, stop=(), max_episodes=0, version=None, **sampling):
@@ -70,9 +76,10 @@ def test_a_pause_changes_no_response(kind):
     assert max(len(set(response.versions)) for response in responses) > 2
 
 
-@pytest.mark.parametrize("steps", [1, 4])
-def test_each_token_keeps_the_log_probability_of_the_weights_that_sampled_it(steps, monkeypatch):
-    monkeypatch.setitem(STEPS_PER_LOOK, "cpu", steps)
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_each_token_keeps_the_log_probability_of_the_weights_that_sampled_it(is_ahead, monkeypatch):
+    if is_ahead:
+        run_ahead(monkeypatch)
     models = [model_of("llama"), noisy(model_of("llama"), seed=7)]
     asked = requests(8)
     responses = in_pieces(models, asked, rounds=2, temperature=0.7, top_k=20, min_new_tokens=1)
@@ -129,10 +136,10 @@ def converse(model, num_turns, **sampling):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_turn_reads_only_its_new_tokens_and_samples_as_without_a_cache(kind, monkeypatch):
+    monkeypatch.setattr(estimate, "PAGE_TOKENS", 4)
     model = model_of(kind)
     if kind == "llama":
-        monkeypatch.setattr(sampler, "open_decoder", GraphDecoder)
-        monkeypatch.setitem(STEPS_PER_LOOK, "cpu", 4)
+        run_ahead(monkeypatch)
     found, counts = converse(model, num_turns=4, version=0)
     assert len(found) > 12
     for request, response in found:
@@ -146,9 +153,9 @@ def test_a_turn_reads_only_its_new_tokens_and_samples_as_without_a_cache(kind, m
     assert counts.prefilled == again + sum(len(request.prompt) - 1 - request.num_read for request, _ in found)
 
 
-def test_turns_and_pauses_are_the_same_in_a_cache_that_changes_its_shape(monkeypatch):
+def test_turns_and_pauses_are_the_same_in_a_cache_that_preempts_rows(monkeypatch):
     model = model_of("llama")
-    use_small_cache(monkeypatch, 96)
+    use_small_cache(monkeypatch, 112)
     found, counts = converse(model, num_turns=4, batch_size="auto")
     assert counts.prefilled_again
     for request, response in found:
@@ -165,7 +172,7 @@ def test_kept_turns_take_no_more_room_than_the_cache():
         slots.submit(dict(enumerate(first)))
         while slots.is_busy:
             slots.collect()
-        assert len(slots.kept) == 2  # of at least 20 tokens each, in 2 x 29 columns
+        assert len(slots.kept) == 2  # of a page each, beside the two pages of the rows
 
 
 def test_there_are_no_more_slots_than_episodes_in_progress():
@@ -227,14 +234,3 @@ def test_a_rank_waits_for_as_long_as_another_shows_life(run_on_ranks):
     case = f"{__name__}:wait_for_rank_1"
     assert run_on_ranks(2, case, is_alive=True, timeout_seconds=3.0)[0] == (None, 150)
     assert "timed out after 0.5 s" in run_on_ranks(2, case, is_alive=False, timeout_seconds=0.5)[0][0]
-
-
-def test_the_cache_grows_with_its_rows_and_gives_the_same_tokens(monkeypatch):
-    monkeypatch.setattr(decoder, "FIRST_COLUMNS", 2)
-    model = model_of("llama")
-    asked = requests(12)
-    assert ids(run(model, asked)) == [one_by_one(model, request) for request in asked]
-    with opened(model, [request := Request(asked[0].prompt[:3], 1, 50)]) as slots:
-        slots.submit({0: request})
-        slots.collect()
-        assert slots.decoder.cache.layers[0].keys.shape[2] < 10

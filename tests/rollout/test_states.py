@@ -7,19 +7,18 @@ import pytest
 import torch
 from transformers import Qwen3_5TextConfig
 
-from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder, PaddedDecoder, can_refill, fits_graphs, open_decoder
+from rlhf_cli.rollout.builtin.decoder import PaddedDecoder, can_refill, open_decoder
 from rlhf_cli.rollout.builtin.states import StateLayer
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import Request
 from tests.support.families import HYBRIDS, family_config, family_model, with_long_memory
 from tests.support.notices import record_notices
-from tests.support.rollout_cases import PLAIN, SEED, TOKENIZER, use_small_cache
+from tests.support.rollout_cases import PLAIN, SEED, TOKENIZER, capacity_on_a_gpu, run_ahead, use_small_cache
 
 # The lengths of a prompt and its response. Two prompts are equal, and one has no token to prefill.
 LENGTHS = [(11, 12), (7, 3), (7, 5), (3, 9), (2, 2), (1, 4)]
@@ -53,7 +52,7 @@ def check_generation(model, lengths=LENGTHS, batch_size=3):
         slots.submit(dict(enumerate(asked)))
         while slots.is_busy:
             responses.update(slots.collect())
-            has_refilled |= len(set(slots.rows.lengths)) > 1
+            has_refilled |= len(set(slots.rows.lengths - slots.rows.starts)) > 1
     for key, request in enumerate(asked):
         tokens = responses[key].token_ids
         row = torch.tensor([[*request.prompt, *tokens[:-1]]])
@@ -73,10 +72,10 @@ def test_single_slots_are_refilled(name):
 
 @pytest.mark.parametrize("name", HYBRIDS)
 @pytest.mark.exhaustive_cases("qwen3_5_moe", "qwen3_next", "granitemoehybrid", "nemotron_h", "lfm2")
-def test_steps_of_fixed_shapes_in_a_cache_that_preempts_rows(name, monkeypatch):
-    assert fits_graphs(model_of(name), 40)
-    monkeypatch.setattr(sampler, "open_decoder", GraphDecoder)
-    use_small_cache(monkeypatch, 80)
+def test_queued_steps_in_a_cache_that_preempts_rows(name, monkeypatch):
+    assert open_decoder(model_of(name), 1, 1, 1).reads_pages
+    run_ahead(monkeypatch, 1)
+    use_small_cache(monkeypatch, 24, page_tokens=2)
     counts, _ = check_generation(model_of(name), [(9, 8), (6, 6), (3, 6), (2, 6), (1, 6), (1, 3)], "auto")
     assert counts.prefilled_again
 
@@ -96,7 +95,7 @@ def test_transformers_cache_is_the_fallback(fault, monkeypatch):
     monkeypatch.setattr(fast_paths, "are_on", fault != "fast_paths=false")
     model = with_long_memory(family_model("qwen3_5")).eval()
     warnings = record_notices()
-    assert isinstance(open_decoder(model, 2, 8), PaddedDecoder)
+    assert isinstance(open_decoder(model, 2, 8, 2), PaddedDecoder)
     check_generation(model, LENGTHS[1:])
     assert len(warnings) == fast_paths.are_on
 
@@ -106,14 +105,14 @@ def test_a_model_without_attention_keeps_transformers_cache():
     assert not can_refill(family_config("granitemoehybrid", layer_types=["linear_attention"] * 2))
 
 
-def test_additional_short_rows_pay_for_their_states():
+def test_additional_short_rows_pay_for_their_states(monkeypatch):
     """Qwen3.5-9B has 24 states of 32 x 128 x 128 in fp32, and 8 layers with 4 keys and values of 256 in bf16."""
     state_bytes = 24 * 32 * 128 * 128 * 4
     token_bytes = 8 * 4 * 2 * 256 * 2
-    shapes = sampler.cache_shapes(meta_model(Qwen3_5TextConfig()), torch.bfloat16, 150, 512, 8000, 1.0)
-    allocated = shapes[0].rows * state_bytes + max(rows * columns for rows, columns in shapes) * token_bytes
-    assert shapes[0].rows > 150
-    assert allocated < 150 * (state_bytes + 12_000 * token_bytes)
+    free = 150 * (state_bytes + 8000 * token_bytes)
+    rows, pages = capacity_on_a_gpu(monkeypatch, Qwen3_5TextConfig(), free, 512, 8000)
+    assert rows > 150
+    assert 0.8 * free < rows * state_bytes + pages * 64 * token_bytes < free
 
 
 @pytest.mark.parametrize("name", ["qwen3_5", "granitemoehybrid", "nemotron_h", "falcon_h1"])

@@ -86,7 +86,7 @@ def start(ranks, stage, run_dir, options, now, place=None, killed_dir=None) -> S
             listeners[0].requested = signal.SIGTERM
 
     with ExitStack() as stack:
-        stack.enter_context(mock.patch.object(sampler, "LOOKS_PER_POLL", 1))
+        stack.enter_context(mock.patch.object(sampler, "ROUNDS_PER_POLL", 1))
         stack.enter_context(mock.patch.object(compiler, "compile_function", lambda function: function))  # for speed
         stack.enter_context(mock.patch.object(manifest, "utc_now", return_value=now))
         stack.enter_context(recomputing_only_above(48))

@@ -31,24 +31,7 @@ def settings(query, options):
     return options.get("scale") or query.shape[-1] ** -0.5, options["window_size_left"], options["window_size_right"]
 
 
-def over_used_keys(query, key, value, query_starts, key_starts, max_queries, max_keys, options):
-    """With `seqused_k`, a sequence has only so many keys from its start. It is not causal."""
-    assert query_starts.dtype == key_starts.dtype == options["seqused_k"].dtype == torch.int32
-    scale, *window = settings(query, options)
-    assert window == [-1, -1]
-    queries = query.float().unflatten(0, (len(query_starts) - 1, max_queries)).transpose(1, 2)
-    offsets = torch.arange(max_keys)
-    places = (key_starts[:-1, None] + offsets).clamp(max=len(key) - 1)
-    keys, values = (states[places].float().transpose(1, 2) for states in (key, value))
-    is_unused = offsets >= options["seqused_k"][:, None, None, None]
-    weights = (queries @ keys.mT * scale).masked_fill(is_unused, -torch.inf).softmax(-1)
-    return (weights @ values).transpose(1, 2).flatten(0, 1).contiguous().to(query.dtype)
-
-
 def forward(query, key, value, query_starts, key_starts, max_queries, max_keys, *_, **options):
-    if options.get("seqused_k") is not None:
-        output = over_used_keys(query, key, value, query_starts, key_starts, max_queries, max_keys, options)
-        return output, output.sum(-1).T.float(), torch.zeros(2, dtype=torch.uint64), torch.zeros(()), torch.zeros(0)
     assert (max_queries, max_keys) == (query_starts.diff().max(), key_starts.diff().max())
     scores = masked_scores(query, key, query_starts, key_starts, *settings(query, options))
     output = (scores.softmax(-1) @ by_head(value, query)).transpose(0, 1).contiguous().to(query.dtype)
@@ -83,7 +66,6 @@ def register(forward=forward, backward=backward):
 
 def forget_checks():
     varlen._is_correct.cache_clear()
-    varlen._reads_correctly.cache_clear()
     varlen_sinks._is_correct.cache_clear()
     long_rows._is_correct.cache_clear()
     fast_kernels.are_allowed = True

@@ -180,7 +180,7 @@ def run_cut(
         mock.patch.object(owner, name, cutting),
         # A lagged batch that is already finished would skip the call in which the run is to be cut.
         mock.patch.object(Flight, "needs_engine", return_value=True) if phase == "generate" else nullcontext(),
-        mock.patch.object(sampler, "LOOKS_PER_POLL", 1),
+        mock.patch.object(sampler, "ROUNDS_PER_POLL", 1),
     ):
         try:
             result: Any = run(ranks, stage, run_dir, words)

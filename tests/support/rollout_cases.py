@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -10,11 +11,13 @@ from torch import nn
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
 from rlhf_cli.data.sample import Response
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.memory import estimate
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.options.schema import RolloutConfig, SamplingConfig
-from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.rollout.builtin import capacity, rows, sampler, slots
+from rlhf_cli.rollout.builtin.capacity import Capacity
 from rlhf_cli.rollout.builtin.sampler import generate
-from rlhf_cli.rollout.builtin.shapes import shapes_within
 from rlhf_cli.rollout.request import Request
 from tests.support.tiny_models import ARCHS, noisy, tiny_model, tiny_tokenizer
 
@@ -60,15 +63,28 @@ def run(model: nn.Module, asked: list[Request], stops: tuple[str, ...] = (), **c
     return generate(model, TOKENIZER, asked, settings, stops, SEED, **calls)
 
 
-def use_small_cache(monkeypatch: Any, num_tokens: int) -> None:
-    """Give batch_size=auto a KV cache of so many tokens, which changes its shape as on a GPU."""
+def use_small_cache(monkeypatch: Any, num_tokens: int, page_tokens: int = 4) -> None:
+    """Give batch_size=auto a KV cache of so many tokens, for which rows compete as on a GPU."""
+    monkeypatch.setattr(estimate, "PAGE_TOKENS", page_tokens)
+    monkeypatch.setattr(slots, "HEADROOM", 0)
+    monkeypatch.setattr(sampler, "automatic_capacity", lambda _, count, *__: Capacity(count, num_tokens // page_tokens))
 
-    def shapes(model, dtype, full_rows, wanted_rows, max_length, top_p):
-        return shapes_within(num_tokens, wanted_rows, max_length)
 
-    monkeypatch.setattr(sampler, "rows_at_once", lambda *_: 2)
-    monkeypatch.setattr(sampler, "_gains_by_reshaping", lambda model: True)
-    monkeypatch.setattr(sampler, "cache_shapes", shapes)
+def capacity_on_a_gpu(monkeypatch, config, free, max_rows, length, refill=True):
+    """The rows and pages of batch_size=auto for a model in bf16 and texts of up to `length` tokens."""
+    model = meta_model(config).to(torch.bfloat16)
+    monkeypatch.setattr(type(model), "dtype", torch.bfloat16)
+    monkeypatch.setattr(model, "parameters", lambda: iter([SimpleNamespace(device=torch.device("cuda"))]))
+    monkeypatch.setattr(capacity, "_least_free_bytes", lambda device: free)
+    monkeypatch.setattr(capacity, "open_decoder", lambda *_: SimpleNamespace(can_refill=True, reads_pages=True))
+    asked = [Request(np.full(100, 5, np.int32), 0, length - 100)]
+    return capacity.automatic_capacity(model, max_rows, asked, False, refill, top_p=1.0)
+
+
+def run_ahead(monkeypatch: Any, num_steps: int = 4) -> None:
+    """Make a CPU queue its rounds of steps as a GPU does."""
+    monkeypatch.setitem(rows.STEPS_PER_ROUND, "cpu", num_steps)
+    monkeypatch.setitem(rows.ROUNDS_AHEAD, "cpu", 1)
 
 
 def ids(responses: list[Response]) -> list[list[int]]:

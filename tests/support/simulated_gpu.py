@@ -31,8 +31,9 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from rlhf_cli.distributed import ranks as distributed
 from rlhf_cli.ops import compiler
+from rlhf_cli.rollout.builtin import attention
 from rlhf_cli.training.plan import disk
-from tests.support import flash_stand_in
+from tests.support import flash_stand_in, flex_stand_in
 
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
 GIB = 2**30
@@ -48,6 +49,7 @@ WAITS = ("_local_scalar_dense", "nonzero", "masked_select", "equal")
 
 waits: list[str] = []
 graphs: list[Graph] = []
+overwritten: list[tuple[Tensor, Tensor]] = []  # by the running capture
 libraries: list[torch.library.Library] = []
 
 
@@ -156,6 +158,8 @@ class Operations(TorchDispatchMode):
             check_devices(name, args, tensors, gpu)
             if name in WAITS or (name == "copy_" and not all(gpu[:2])):
                 wait(name)
+        if _State.captures is not None and name.endswith("_") and func._schema.is_mutable and not _State.shapes:
+            overwritten.append((args[0], mark(args[0].clone(), gpu[0])))
         _State.depth += 1
         try:
             made = self.compute(func, args, kwargs)
@@ -371,12 +375,15 @@ class Graph:
 
 @contextlib.contextmanager
 def capture(graph: Graph, pool: Any = None, capture_error_mode: str = "global") -> Iterator[None]:
-    """torch.cuda.graph. Unlike there, captured operations run."""
+    """torch.cuda.graph. Captured operations run, and what they have overwritten is then put back."""
     _State.captures, _State.may_wait = graph.operations, False
     try:
         yield
     finally:
         _State.captures, _State.may_wait = None, True
+        while overwritten:
+            tensor, before = overwritten.pop()
+            tensor.copy_(before)
 
 
 def fake_cuda() -> None:
@@ -415,7 +422,7 @@ def fake_cuda() -> None:
     accelerator.current_device_index, accelerator.current_stream = lambda: 0, lambda *args: Done()
 
 
-def as_one_kernel(function: Any) -> Any:
+def as_one_kernel(function: Any, varying: Any = ()) -> Any:
     """In place of torch.compile, which cannot trace under these modes. Intermediate results take no memory."""
 
     def kernel(*args: Any) -> Any:
@@ -452,6 +459,7 @@ def install(operations: Operations | None = None) -> None:
     CausalBias._materialize = lambda bias, device=None: mark(materialize(bias), True)
     fake_nccl()
     compiler.compile_function = as_one_kernel
+    attention.flex_attention = flex_stand_in.flex_attention
     libraries.append(flash_stand_in.register())
     # A function mode is off inside the call that it sees; a backward pass is such a call, and has hooks in it.
     run_backward = torch.autograd.graph._engine_run_backward

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from typing import Any, TypeGuard
 
 import torch
@@ -59,11 +58,6 @@ def tensor_version(tensor: Tensor) -> int:
 def map_tensors(function: Callable[..., Tensor], *nested: Any) -> Any:
     """Apply a function to the corresponding tensors of tuples, lists or dicts, or to single tensors."""
     return tree_map(function, *nested)
-
-
-def without_subclass_dispatch() -> AbstractContextManager[None]:
-    """Inside, operations skip the `__torch_function__` of tensor subclasses."""
-    return torch._C.DisableTorchFunctionSubclass()
 
 
 # --- kernels

@@ -72,6 +72,7 @@ def passes(
     window: int | None = None,
     has_backward: bool = True,
     has_sinks: bool = False,
+    softcap: float | None = None,
 ) -> bool:
     """Whether a kernel's output and gradients follow the formula for sequences of these lengths.
 
@@ -80,7 +81,7 @@ def passes(
         has_sinks: It takes attention sinks (1, H, 1) after the values.
     """
     scale = 0.7 * heads.key_width**-0.5  # not the default, which a kernel that ignores it would use
-    formula = partial(_by_formula, num_queries=num_queries, num_keys=num_keys, window=window, scale=scale)
+    formula = partial(_by_formula, num_queries=num_queries, num_keys=num_keys, window=window, scale=scale, cap=softcap)
     # The first use may be inside a checkpointed block, whose hooks must not see what is saved here.
     own_hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach)
     with torch.inference_mode(False), torch.enable_grad(), own_hooks:
@@ -135,6 +136,7 @@ def _by_formula(
     num_keys: Sequence[int],
     window: int | None,
     scale: float,
+    cap: float | None,
 ) -> Tensor:
     repeats = query.shape[1] // key.shape[1]
     keys = key.repeat_interleave(repeats, dim=1).split(list(num_keys))
@@ -145,6 +147,7 @@ def _by_formula(
         distance = positions[-len(own_query) :, None] - positions
         is_hidden = (distance < 0) | (distance >= (window or len(own_key)))
         scores = scale * torch.einsum("nhd,mhd->hnm", own_query, own_key)
+        scores = scores if cap is None else cap * (scores / cap).tanh()
         scores = scores.masked_fill(is_hidden, -torch.inf)
         if sinks is not None:
             scores = torch.cat([scores, sinks.transpose(0, 1).expand(-1, len(own_query), 1)], dim=-1)

@@ -30,7 +30,6 @@ from rlhf_cli.ops.fast_paths import fast_paths
 # Queries and keys of each probed sequence: among them a single token, several of the kernel's tiles, a shared prefix.
 PROBE_QUERIES = (5, 1, 300, 7, 9)
 PROBE_KEYS = (5, 1, 300, 150, 9)
-MAX_SEQUENCES = 65535  # of a call: CUDA's limit on the second dimension of a grid
 PROBE_WINDOW = 3  # so short that one key more or less changes every output
 
 
@@ -111,64 +110,3 @@ def passes_check(
         if not kernel_checks.passes(name, kernel, heads, PROBE_QUERIES, PROBE_KEYS, window, has_sinks=has_sinks):
             return False
     return True
-
-
-class CachedRows:
-    """Attention of each row's new token over its own columns of a KV cache, without a copy or a wait for the device.
-
-    Each key/value head of a row is a sequence, whose queries are the G = H / K heads that share it.
-
-    Args:
-        cache: Keys of n or more rows, (R, K, C, D).
-        starts, lengths: The first column and the number of columns of each row, (n,) each.
-    """
-
-    def __init__(self, cache: Tensor, starts: Tensor, lengths: Tensor):
-        _, num_heads, self.num_columns, _ = cache.shape
-        self.strides = cache.stride()
-        self.numbers = torch.arange(len(starts) * num_heads + 1, dtype=torch.int32, device=starts.device)
-        self.key_starts = self.numbers * self.num_columns
-        self.key_starts[:-1] += starts[:, None].expand(-1, num_heads).flatten()
-        self.lengths = lengths[:, None].expand(-1, num_heads).flatten().int()
-
-    def describes(self, query: Tensor, key: Tensor, value: Tensor) -> bool:
-        """Whether a layer's keys and values lie as in the cache, and its queries are grouped by them."""
-        is_grouped = query.shape[0] * query.shape[1] == len(self.lengths) and query.shape[:2] == key.shape[:2]
-        is_cached = key.stride() == value.stride() == self.strides and key.shape[3] == self.strides[2]
-        return is_grouped and is_cached and key.shape == value.shape
-
-    def attend(self, query: Tensor, key: Tensor, value: Tensor, scale: float | None) -> Tensor:
-        """Queries (n, K, G, D), keys and values (n, K, at most C, D) -> (n, K, G, D)."""
-        function = _torch_function()
-        assert function is not None
-        _, _, group_size, width = query.shape
-        shape = (len(self.lengths) * self.num_columns, 1, width)
-        keys, values = (states.as_strided(shape, (width, width, 1)) for states in (key, value))
-        spans = Spans(self.numbers * group_size, self.key_starts, group_size, self.num_columns)
-        output: Tensor = function(
-            query.reshape(-1, 1, width), keys, values, *spans, scale=scale, seqused_k=self.lengths
-        )
-        return output.view(query.shape)
-
-
-def reads_cache(heads: Heads, num_rows: int) -> bool:
-    """Whether `CachedRows` works with this torch and device, and has passed its check."""
-    function = _torch_function()
-    is_available = function is not None and "seqused_k" in inspect.signature(function).parameters
-    is_suited = heads.suit_flash() and num_rows * heads.num_keys <= MAX_SEQUENCES
-    return _is_allowed() and is_available and is_suited and _reads_correctly(heads)
-
-
-@cache
-def _reads_correctly(heads: Heads) -> bool:
-    def kernel(query: Tensor, key: Tensor, value: Tensor, scale: float) -> Tensor:
-        lengths = torch.tensor(PROBE_KEYS).to(heads.device)
-        end = max(PROBE_KEYS)
-        # Other rows' tokens fill the columns before and after a row's own.
-        places = (lengths.cumsum(0)[:, None] + torch.arange(-end, 4).to(heads.device)) % len(key)
-        keys, values = (states[places].transpose(1, 2).contiguous() for states in (key, value))
-        rows = CachedRows(keys, end - lengths, lengths)
-        return rows.attend(query.unflatten(1, (heads.num_keys, -1)), keys, values, scale).flatten(1, 2)
-
-    name = "torch's varlen attention over a KV cache"
-    return kernel_checks.passes(name, kernel, heads, [1] * len(PROBE_KEYS), PROBE_KEYS, has_backward=False)

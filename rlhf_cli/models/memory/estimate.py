@@ -56,8 +56,9 @@ DEFAULT_LIVE = 1_000_000_000  # its stage3_max_reuse_distance: so many parameter
 LIBRARIES = 560 * 2**20  # resident in a rank that trains a tiny model
 NF4_BYTES = 4.127 / 8  # per weight of a linear layer, with double quantisation (arXiv 2305.14314, section 3)
 # Of a GPU's memory, what generation.batch_size=auto leaves alone: buffers of NCCL and other libraries, the keys of one
-# layer, which are copied when columns move, and gaps between tensors.
+# layer where attention needs a copy, and gaps between tensors.
 SPARE = 0.1
+PAGE_TOKENS = 64  # of a page of the built-in engine's KV cache
 
 
 CUDA_CONTEXT = 2**30  # taken of a GPU before anything is loaded
@@ -283,9 +284,8 @@ def cache_bytes(config: PretrainedConfig, dtype: torch.dtype, sequences: int, le
 
 
 def logit_bytes(config: PretrainedConfig, sequences: int, top_p: float = 1.0) -> int:
-    """Logits of the next token, what sampling makes of them, and its noise, all in fp32. For top_p they are sorted:
-    seven times as much as the logits, and about three for the buffers of the sort."""
-    return (3 if top_p == 1 else 10) * 4 * sequences * config.get_text_config().vocab_size
+    """Logits of the next token, what sampling makes of them, and its noise, all in fp32. top_p adds probabilities."""
+    return (3 if top_p == 1 else 5) * 4 * sequences * config.get_text_config().vocab_size
 
 
 def block_bytes(model: PreTrainedModel, dtype: torch.dtype, sequences: int, length: int) -> int:
@@ -314,46 +314,28 @@ class ReadingMemory:
         return max(int(num_rows * self._per_row), head)
 
 
-def refilled_columns(columns: int) -> int:
-    """Columns of the cache where new rows begin while others are running: they need some behind theirs."""
-    return columns + columns // 2
+def paged_columns(columns: int, has_turns: bool = False) -> int:
+    """The tokens in the pages of a row. With tools, as many again are for the episodes that wait for theirs."""
+    return -(-columns // PAGE_TOKENS) * PAGE_TOKENS * (1 + has_turns)
 
 
-def turn_columns(columns: int, refill: bool) -> int:
-    """Columns per row with tools: the cache, and as much again for the episodes that wait for their tools."""
-    return (refilled_columns(columns) if refill else columns) + columns
+def rows_at_once(
+    config: PretrainedConfig,
+    dtype: torch.dtype,
+    free: int,
+    columns: int,
+    top_p: float,
+    reading: int = 0,
+    most_reading: int | None = None,
+) -> int:
+    """Return how many rows of `columns` tokens fit in `free` bytes, with their logits; at least 1.
 
-
-class RowRoom(NamedTuple):
-    """What a rank has to write, and how much of it fits into its memory at the same time.
-
-    responses: to write; together: so many fit when all begin together; refilled: when others begin as those end.
+    Args:
+        reading: The bytes that each takes besides, while its prompt is read.
+        most_reading: What that takes for many, which are read part by part; None if all are read at once.
     """
-
-    responses: int
-    together: int
-    refilled: int
-
-
-def row_room(
-    config: PretrainedConfig, dtype: torch.dtype, free: int, responses: int, columns: int, refill: bool, top_p: float,
-    reading: int = 0, most_reading: int | None = None,
-) -> RowRoom:  # fmt: skip
-    """For `responses` that with their prompts have at most `columns` tokens each. free: bytes for their keys, values
-    and logits; reading: bytes that each takes besides, while its prompt is read; most_reading: what that takes of many,
-    which are read part by part, None = all at once."""
-
-    def fitting(columns: int) -> int:
-        size = cache_bytes(config, dtype, 1, columns) + logit_bytes(config, 1, top_p)
-        at_once = free // (size + reading)
-        return at_once if most_reading is None else max(at_once, (free - most_reading) // size)
-
-    return RowRoom(responses, fitting(columns), fitting(refilled_columns(columns) if refill else columns))
-
-
-def rows_at_once(room: RowRoom) -> int:
-    """Return the full-length rows of generation.batch_size=auto: all responses if they fit together; at least 1."""
-    return room.responses if room.responses <= room.together else max(1, room.refilled)
+    size = cache_bytes(config, dtype, 1, columns) + logit_bytes(config, 1, top_p)
+    return max(1, free // (size + reading), 0 if most_reading is None else (free - most_reading) // size)
 
 
 class _ExpertSizes(NamedTuple):

@@ -1,144 +1,110 @@
-"""A KV cache that is allocated once and changed in place.
+"""A KV cache in pages, as transformers' models see it.
 
-Shapes: n running rows of at most R, K key/value heads, C columns, P tokens of a prompt, D width of a head.
+A slot is a token's place in the pool: its page times the page size, plus its place in the page.
+
+Shapes: n rows of T new tokens; W pages of the longest possible row; K key/value heads, D width of a head.
 """
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from transformers.cache_utils import DynamicLayer
 
-
-class Prefix(NamedTuple):
-    """A copy of the cache for the first `length` tokens of a row: keys and values (K, P, D) of each layer in turn."""
-
-    length: int
-    tensors: list[Tensor]
+from rlhf_cli.rollout.builtin.attention import READER, PagedRows, slots_of
+from rlhf_cli.rollout.builtin.pages import SCRATCH
 
 
-class NewRow(NamedTuple):
-    """A row that is being filled from line `line` of a forward pass. The first `num_cached` of its tokens are there."""
-
-    row: int
-    line: int
-    length: int
-    num_cached: int
+def to_device(array: np.ndarray, device: torch.device) -> Tensor:
+    """Copy an array without waiting for the GPU's queued work."""
+    tensor = torch.from_numpy(array)
+    return tensor if device.type == "cpu" else tensor.pin_memory().to(device, non_blocking=True)
 
 
-class Window:
-    """The part of an in-place cache that is in use, shared by its layers: rows 0..num_rows-1, columns first..end-1.
+def copy_rows(tensors: Sequence[Tensor], targets: np.ndarray, sources: np.ndarray) -> None:
+    """Within each tensor. A row that is its own source stays."""
+    if (is_moved := targets != sources).any() and tensors:
+        to, of = to_device(np.stack([targets[is_moved], sources[is_moved]]), tensors[0].device)
+        for tensor in tensors:
+            tensor.index_copy_(0, to, tensor.index_select(0, of))
 
-    new_rows: while the model reads prompts, the rows to be filled; else None.
-    fixed: during a step of GraphDecoder, how many rows and columns it reads instead, and the new column (1,) int64.
-    capacity: the tokens that are allocated, at least max_rows * num_columns.
-    has_states: some layers are recurrent (states.py), so prompts are padded on the left.
-    state_rows: the rows that are allocated for their states, at least max_rows.
-    is_trial: a step leaves those states as they are.
+
+class CurrentPass:
+    """What the layers of a cache need to know about the running forward pass.
+
+    Attributes:
+        new_rows: During a prefill, the rows that its lines become; otherwise None.
+        slots: Of the new tokens, (n x T,).
+        paged: Set if attention reads the pages in place.
+        seen: Otherwise the slots that the layers gather for it, (n, width + T); None if nothing is cached.
     """
 
-    def __init__(self, num_rows: int, num_columns: int, has_states: bool = False):
-        self.has_states = has_states
-        self.state_rows = num_rows
-        self.is_trial = False
-        self.max_rows, self.num_columns = num_rows, num_columns
-        self.capacity = num_rows * num_columns
-        self.num_rows = self.first = self.end = 0
-        self.new_rows: list[NewRow] | None = None
-        self.fixed: tuple[int, int, Tensor] | None = None
+    def __init__(self, max_rows: int, num_slots: int, page_size: int):
+        self.max_rows = max_rows
+        self.num_slots = num_slots
+        self.page_size = page_size
+        self.num_rows = self.width = 0
+        self.slots = torch.zeros(0)
+        self.new_rows: Tensor | None = None
+        self.paged: PagedRows | None = None
+        self.seen: Tensor | None = None
 
-    @property
-    def past_width(self) -> int:
-        """While the model reads prompts: the cached tokens of the new row that has most."""
-        return max(row.num_cached for row in self.new_rows or ())
+    def begin(self, table: Tensor, positions: Tensor, new_rows: Tensor | None = None) -> None:
+        """table (n, W): the rows' pages. positions (n, T): of the new tokens, -1 for padding."""
+        self.num_rows = len(positions)
+        self.new_rows = new_rows
+        self.slots = slots_of(table, positions.clamp(min=0), self.page_size).where(positions >= 0, SCRATCH).flatten()
+        self.paged = self.seen = None
+        self.width = 0
 
-    @property
-    def past_columns(self) -> int:
-        """Columns that attention sees beside the new ones."""
-        if self.fixed is not None:
-            _, columns, _ = self.fixed
-            return columns - 1
-        return self.end - self.first if self.new_rows is None else self.past_width
+    def gather_past(self, table: Tensor, positions: Tensor, width: int) -> Tensor:
+        """Make the layers return the cached tokens too, padded on the left to `width`. Returns the attention mask.
+
+        All rows then end at one column, so whatever a model derives from columns (windows, ALiBi) is right for each.
+        """
+        past = positions[:, :1] + torch.arange(-width, 0, device=positions.device)
+        self.seen = slots_of(table, torch.cat([past, positions], 1).clamp(min=0), self.page_size)
+        self.width = width
+        return torch.cat([past >= 0, torch.ones_like(positions, dtype=torch.bool)], 1).long()
 
 
-class InPlaceLayer(DynamicLayer):
-    """One layer's keys and values (R, K, C, D), allocated when their shape is first seen."""
+class PagedLayer(DynamicLayer):
+    """One layer's keys and values (slots, K, D), allocated when their shape is first seen."""
 
-    def __init__(self, window: Window):
+    def __init__(self, current: CurrentPass, window: int | None):
         super().__init__()
+        self.current = current
         self.window = window
 
     def lazy_initialization(self, key_states: Tensor, value_states: Tensor) -> None:
-        """Room for all rows; zeros, because what is masked is still multiplied, and NaN would get through."""
         self.dtype, self.device = key_states.dtype, key_states.device
         self.keys = self._allocate(key_states)
         self.values = self._allocate(value_states)
         self.is_initialized = True
 
-    def reshape(self, used: slice) -> None:
-        """Take the window's new shape in the same memory. The columns `used` of the running rows become the first."""
-        if self.is_initialized:
-            self.keys = self._rearrange(self.keys, used)
-            self.values = self._rearrange(self.values, used)
-
-    def widen(self) -> None:
-        """Take the window's greater number of columns in new memory."""
-        if self.is_initialized:
-            self.keys = self._widened(self.keys)
-            self.values = self._widened(self.values)
-
     def update(self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
-        """Take in (prompts, K, P, D) with padding, or a new column (n, K, 1, D); returns what attention may see."""
+        """Store the new tokens' states (n, K, T, D), and return what the model passes to its attention."""
         if not self.is_initialized:
             self.lazy_initialization(key_states, value_states)
-        window = self.window
-        first, end = window.first, window.end
-        if window.new_rows is not None:
-            return self._fill(self.keys, key_states), self._fill(self.values, value_states)
-        if window.fixed is not None:
-            rows, columns, new = window.fixed
-            self.keys[:rows].index_copy_(2, new, key_states)
-            self.values[:rows].index_copy_(2, new, value_states)
-            return self.keys[:rows, :, :columns], self.values[:rows, :, :columns]
-        self.keys[: window.num_rows, :, end] = key_states[:, :, 0]
-        self.values[: window.num_rows, :, end] = value_states[:, :, 0]
-        return self.keys[: window.num_rows, :, first : end + 1], self.values[: window.num_rows, :, first : end + 1]
+        current = self.current
+        self.keys.index_copy_(0, current.slots, key_states.transpose(1, 2).flatten(0, 1))
+        self.values.index_copy_(0, current.slots, value_states.transpose(1, 2).flatten(0, 1).nan_to_num())
+        if current.seen is not None:
+            return self.keys[current.seen].transpose(1, 2), self.values[current.seen].transpose(1, 2)
+        if current.paged is not None:
+            setattr(key_states, READER, (partial(current.paged.attend, self.keys, self.values), self.window))
+            setattr(value_states, READER, None)
+        return key_states, value_states
 
     def get_seq_length(self) -> int:
-        return self.window.past_columns
+        return self.current.width
 
     def _allocate(self, states: Tensor) -> Tensor:
-        return self._view(states.new_zeros(1, states.shape[1], self.window.capacity, states.shape[3]))
-
-    def _widened(self, buffer: Tensor) -> Tensor:
-        wider = self._allocate(buffer)
-        wider[:, :, : buffer.shape[2]] = buffer
-        return wider
-
-    def _view(self, buffer: Tensor) -> Tensor:
-        """View the start of a buffer's storage as a contiguous (R, K, C, D) of the window's shape."""
-        _, heads, _, width = buffer.shape
-        columns = self.window.num_columns
-        strides = (heads * columns * width, columns * width, width, 1)
-        return buffer.as_strided((self.window.max_rows, heads, columns, width), strides)
-
-    def _rearrange(self, buffer: Tensor, used: slice) -> Tensor:
-        states = buffer[: self.window.num_rows, :, used].clone()
-        view = self._view(buffer)
-        view[: len(states), :, : states.shape[2]] = states
-        return view
-
-    def _fill(self, buffer: Tensor, states: Tensor) -> Tensor:
-        """Store the states of the new rows. Returns them behind the rows' cached tokens, padded on the left."""
-        end = self.window.end
-        width = self.window.past_width
-        past = states.new_zeros(len(states), states.shape[1], width, states.shape[3])
-        for row, line, length, num_cached in self.window.new_rows or ():
-            first_new = end - length + num_cached
-            own = slice(-length, None) if self.window.has_states else slice(length - num_cached)
-            buffer[row, :, first_new:end] = states[line, :, own]
-            if num_cached:
-                past[line, :, width - num_cached :] = buffer[row, :, end - length : first_new]
-        return torch.cat([past, states], 2) if width else states
+        """A GPU's kernel multiplies a page's unused values by zero, so all must stay finite. A CPU never reads them."""
+        pool = states.new_empty(self.current.num_slots, states.shape[1], states.shape[3])
+        return pool if pool.device.type == "cpu" else pool.zero_()

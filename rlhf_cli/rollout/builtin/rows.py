@@ -1,150 +1,122 @@
-"""The rows that the built-in engine is decoding, and the tokens that they have sampled.
+"""The host's view of the rows that the built-in engine is decoding, and of the tokens that they have sampled.
 
-Shapes: n running rows of at most R, k steps, L tokens of the longest response, V vocabulary.
+Shapes: n running rows of at most R, C tokens of the longest text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from rlhf_cli.ops.fast_paths import fast_paths
-from rlhf_cli.ops.sampling import draw_tokens, log_partition, row_keys, token_hashes
-from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
-from rlhf_cli.rollout.builtin.decoder import Decoder
+from rlhf_cli.rollout.builtin.drafts import MAX_TOKENS, DraftRule
+from rlhf_cli.rollout.builtin.steps import Drawn, Steps
+from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Sampled
-from rlhf_cli.rollout.stops import Stops, state_after
 
-# Steps between two looks at which rows have ended, by device. A GPU's program has to wait at each look; a row that has
-# ended runs on in vain for half of them on average. A CPU computes in step with the program anyway.
-STEPS_PER_LOOK = {"cpu": 1, "cuda": 4}
+# By device: the steps of a round, and the rounds that are queued while the host reads an earlier one.
+STEPS_PER_ROUND = {"cpu": 1, "cuda": 4}
+ROUNDS_AHEAD = {"cpu": 0, "cuda": 1}
 
 
 class Row(NamedTuple):
-    """A request, fitted to the model's context length."""
+    """A request, fitted to the model's context length.
+
+    Attributes:
+        end: The length of its text at which it leaves the decoder, finished or to be read again.
+        group: Equal for rows whose prompts have the same keys and values.
+    """
 
     key: int
     request: Request
+    length: int
+    end: int
+    group: tuple[object, int]
 
 
 class RunningRows:
-    """The decoder's rows, in its order.
+    """The decoder's rows, in its order. The device may be ahead; what it has sampled for a removed row is dropped.
 
     Args:
-        version: See `Demand`. Without it no log-probabilities are computed.
-        suppressed: Tokens that are never sampled, and that have no part in the log-probabilities.
-        compiled: Sample with the compiled kernels. They run outside the decoder's CUDA graphs.
+        shape: R, and the tokens of the longest response.
+        version: See `Demand`.
     """
 
-    def __init__(
-        self,
-        decoder: Decoder,
-        stops: Stops,
-        shape: tuple[int, int],
-        sampling: SamplingConfig | RolloutConfig,
-        seed: int,
-        version: int | None,
-        suppressed: Sequence[int] = (),
-        compiled: bool = False,
-    ):
-        self.decoder = decoder
-        self.stops = stops
-        self.sampling = sampling
-        self.min_new_tokens = sampling.min_new_tokens if isinstance(sampling, RolloutConfig) else 0
-        self.seed = seed
+    def __init__(self, steps: Steps, shape: tuple[int, int], version: int | None):
+        self.steps = steps
+        self.decoder = steps.decoder
+        self.stops = steps.stops
         self.version = version
-        self.suppressed = suppressed
-        self.compiled = compiled
-        device = decoder.device
-        self.table = torch.from_numpy(stops.table).to(device)
-        self.hashes = token_hashes(self.table.shape[1], device)
-        self.steps_per_look = STEPS_PER_LOOK.get(device.type, 1) if fast_paths.are_on else 1
+        self.rule = DraftRule(self.decoder)
+        self.num_steps = STEPS_PER_ROUND.get(steps.device.type, 1) if fast_paths.are_on else 1
+        self.num_ahead = ROUNDS_AHEAD.get(steps.device.type, 0) if fast_paths.are_on else 0
+        # The most tokens by which a row on the device can be ahead after the next round.
+        self.lead = (1 + self.num_ahead) * self.num_steps * (MAX_TOKENS if self.rule.cheap_tokens else 1)
         self.rows: list[Row] = []
-        self.token_ids = np.zeros(shape, np.int32)  # (R, L)
-        self.logprobs = np.zeros(shape, np.float32)
-        self.lengths = np.zeros(0, np.int64)  # (n,) sampled tokens, with those that a request began with
-        self.tokens = torch.zeros(0, dtype=torch.int64, device=device)  # (n,) the newest
-        self.states = torch.zeros_like(self.tokens)  # (n,) of `stops`
+        self.token_ids = np.zeros((shape[0], shape[1] + MAX_TOKENS), np.int32)  # since each row has started
+        self.logprobs = np.zeros(self.token_ids.shape, np.float32)
+        self.starts, self.lengths, self.ends = np.zeros((3, 0), np.int64)  # (n,) of their texts
+        # Each queued round, with the place that each row has in it; -1 for one that has started since.
+        self._queued: list[tuple[Callable[[], Drawn], np.ndarray]] = []
 
     def __len__(self) -> int:
         return len(self.rows)
 
     def add(self, rows: Sequence[Row]) -> None:
         """Append rows whose contexts the decoder has just read."""
-        begun = [row.request.begun.token_ids for row in rows]
-        last = [int(row.request.context[-1]) for row in rows]
-        states = [state_after(self.stops, token_ids)[0] for token_ids in begun]
-        self.tokens = torch.cat([self.tokens, torch.tensor(last, device=self.tokens.device)])
-        self.states = torch.cat([self.states, torch.tensor(states, device=self.states.device)])
-        self.lengths = np.concatenate([self.lengths, np.array([len(token_ids) for token_ids in begun], np.int64)])
+        lengths, ends = [row.length for row in rows], [row.end for row in rows]
+        self.steps.add(len(self), [row.request for row in rows], ends)
+        self.starts = np.append(self.starts, lengths)
+        self.lengths = np.append(self.lengths, lengths)
+        self.ends = np.append(self.ends, ends)
+        self._queued = [(wait, np.append(places, [-1] * len(rows))) for wait, places in self._queued]
         self.rows += rows
 
     def sampled(self, row: int) -> Sampled:
         """All tokens of a row's response so far."""
-        begun = self.rows[row].request.begun
-        new = slice(len(begun.token_ids), self.lengths[row])
-        return begun.extended(self.token_ids[row, new], self.logprobs[row, new], self.version)
+        new = slice(self.lengths[row] - self.starts[row])
+        return self.rows[row].request.begun.extended(self.token_ids[row, new], self.logprobs[row, new], self.version)
 
-    def advance(self) -> tuple[int, dict[int, int]]:
-        """Sample more tokens for every row.
+    def cached_after(self, num_tokens: int) -> np.ndarray:
+        """The tokens in each row's cache after so many more. The last token of a text is never read."""
+        return np.minimum(self.lengths + num_tokens, self.ends) - 1
 
-        Returns:
-            The number of steps, and the stop state of each row that has ended. Those must be removed next.
-        """
-        limits = np.array([row.request.max_new_tokens for row in self.rows])
-        steps = min(self.steps_per_look, int((limits - self.lengths).min()))
-        tokens, states, logprobs = self._sample(steps)
-        places = np.arange(len(self))[:, None], self.lengths[:, None] + np.arange(steps)
-        self.token_ids[places] = tokens.T
-        self.logprobs[places] = logprobs.T
-        is_open = states < self.stops.num_open  # (k, n), False from the end on
-        self.lengths += np.minimum(is_open.sum(0) + 1, steps)
-        ended = ~is_open[-1] | (self.lengths == limits)
-        return steps, {row: int(states[-1, row]) for row in np.flatnonzero(ended).tolist()}
+    def advance(self, counts: Counts) -> dict[int, int]:
+        """Queue a round of steps, and read one. Returns the stop state of each row that has ended; remove them next."""
+        self.decoder.reserve(self.cached_after(self.lead))
+        size = self.steps.padded(len(self))
+        wait = self.steps.launch(len(self), self.rule.num_tokens(size), self.rule.applies_to(size), self.num_steps)
+        self._queued.append((wait, np.arange(len(self))))
+        if len(self._queued) <= self.num_ahead:
+            return {}
+        wait, places = self._queued.pop(0)
+        rows = np.flatnonzero(places >= 0)
+        drawn = Drawn._make(field.take(places[rows], 1) for field in wait())
+        offsets = (self.lengths - self.starts)[rows] + drawn.counts.cumsum(0) - drawn.counts
+        step, number, place = np.nonzero(np.arange(drawn.tokens.shape[2]) < drawn.counts[..., None])
+        targets = rows[number], offsets[step, number] + place
+        self.token_ids[targets] = drawn.tokens[step, number, place]
+        self.logprobs[targets] = drawn.logprobs[step, number, place]
+        self.lengths[rows] += drawn.counts.sum(0)
+        counts.sampled += len(step)
+        counts.sampling_slots += int(np.count_nonzero(drawn.counts))
+        if (drawn.hits >= 0).all():
+            self.rule.hits += int(drawn.hits.sum())
+            self.rule.guesses += len(step)
+        has_ended = (drawn.states[-1] >= self.stops.num_open) | (self.lengths[rows] >= self.ends[rows])
+        return dict(zip(rows[has_ended].tolist(), drawn.states[-1, has_ended].tolist(), strict=True))
 
-    def remove(self, ended: Sequence[int]) -> None:
+    def remove(self, leaving: Sequence[int]) -> None:
         """The last rows take the places of those that leave, so that little is moved."""
-        running = np.setdiff1d(np.arange(len(self)), ended)
-        count = len(running)
-        order = np.arange(count)
-        holes = np.setdiff1d(order, running)
-        order[holes] = running[running >= count]
+        order = np.arange(len(self) - len(leaving))
+        holes = [row for row in leaving if row < len(order)]
+        order[holes] = sorted(set(range(len(order), len(self))).difference(leaving))
         self.decoder.keep(order)
-        on_device = torch.from_numpy(order).to(self.tokens.device)
-        self.tokens = self.tokens[on_device]
-        self.states = self.states[on_device]
+        self.steps.keep(order)
         self.token_ids[holes] = self.token_ids[order[holes]]
         self.logprobs[holes] = self.logprobs[order[holes]]
-        self.lengths = self.lengths[order]
+        self.starts, self.lengths, self.ends = self.starts[order], self.lengths[order], self.ends[order]
+        self._queued = [(wait, places[order]) for wait, places in self._queued]
         self.rows = [self.rows[row] for row in order.tolist()]
-
-    def _sample(self, steps: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Tokens, stop states and log-probabilities (k, n) of the next steps."""
-        device = self.tokens.device
-        temperature = self.sampling.temperature
-        positions = (self.lengths + np.arange(steps)[:, None]).ravel()  # step by step
-        samples = np.array([row.request.sample for row in self.rows], np.uint64)
-        keys = row_keys(self.seed, np.tile(samples, steps), positions)
-        drawn: list[Tensor] = []
-        logprobs: list[Tensor] = []
-        for step, step_keys in enumerate(torch.from_numpy(keys).to(device).split(len(self))):
-            logits = self.decoder.step(self.tokens)
-            for token in self.suppressed:
-                logits[:, token] = float("-inf")
-            # Before any filter, as in the trainer, so that the ratio of the two shows only the change of weights.
-            log_total = None if self.version is None else log_partition(logits, temperature, self.compiled)
-            too_early = self.lengths + step < self.min_new_tokens
-            if too_early.any():
-                ends = self.table[self.states] >= self.stops.num_open  # (n, V), also those that complete a stop string
-                logits.masked_fill_(ends & torch.from_numpy(too_early).to(device)[:, None], float("-inf"))
-            self.tokens = draw_tokens(logits, step_keys, self.hashes, self.sampling, self.compiled)
-            self.states = self.table[self.states, self.tokens].long()
-            drawn += [self.tokens, self.states]
-            if log_total is not None:
-                logprobs.append(logits.gather(1, self.tokens[:, None])[:, 0] - log_total)
-        host = torch.stack(drawn).cpu().numpy().reshape(steps, 2, len(self))
-        return host[:, 0], host[:, 1], torch.stack(logprobs).cpu().numpy() if logprobs else np.zeros(host[:, 0].shape)

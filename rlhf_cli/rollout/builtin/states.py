@@ -16,9 +16,7 @@ from torch import Tensor
 from transformers import PretrainedConfig
 from transformers.cache_utils import DynamicCache, LinearAttentionCacheLayerMixin
 
-from rlhf_cli.models import architecture
-from rlhf_cli.models.layout.recurrent import has_states
-from rlhf_cli.rollout.builtin.cache import InPlaceLayer, Window
+from rlhf_cli.rollout.builtin.cache import CurrentPass, PagedLayer
 
 
 class StateLayer(LinearAttentionCacheLayerMixin):
@@ -27,8 +25,8 @@ class StateLayer(LinearAttentionCacheLayerMixin):
     is_compileable = False
     record_past = False
 
-    def __init__(self, window: Window, num_states: int):
-        self.window = window
+    def __init__(self, current: CurrentPass, num_states: int):
+        self.current = current
         self.number_of_states = num_states
         self._conv: dict[int, Tensor] = {}
         self._recurrent: dict[int, Tensor] = {}
@@ -39,7 +37,8 @@ class StateLayer(LinearAttentionCacheLayerMixin):
 
     @property
     def has_previous_state(self) -> dict[int, bool]:
-        return {index: self.window.new_rows is None and index in self._conv for index in range(self.number_of_states)}
+        is_step = self.current.new_rows is None
+        return {index: is_step and index in self._conv for index in range(self.number_of_states)}
 
     @property
     def conv_states(self) -> dict[int, Tensor | None]:
@@ -53,10 +52,10 @@ class StateLayer(LinearAttentionCacheLayerMixin):
         """Required by the base class. A state is allocated when it is first stored."""
 
     def get_seq_length(self) -> int:
-        return self.window.past_columns
+        return self.current.width
 
     def increase_count(self, state_idx: int) -> None:
-        """The base class counts tokens here. The window does that for all layers."""
+        """The base class counts tokens here. The decoder does that for all layers."""
 
     def update_conv_state(
         self, conv_states: Tensor, state_idx: int = 0, conv_kernel_size: int | None = None, **_: Any
@@ -76,45 +75,35 @@ class StateLayer(LinearAttentionCacheLayerMixin):
         return recurrent_states
 
     def _of_step(self, buffers: dict[int, Tensor]) -> dict[int, Tensor | None]:
-        window = self.window
-        num_rows = window.num_rows if window.fixed is None else window.fixed[0]
         found: dict[int, Tensor | None] = dict.fromkeys(range(self.number_of_states))
-        for index, buffer in buffers.items():
-            found[index] = buffer[:num_rows].clone() if window.is_trial else buffer[:num_rows]
-        return found
+        return found | {index: buffer[: self.current.num_rows] for index, buffer in buffers.items()}
 
     def _store(self, buffers: dict[int, Tensor], index: int, states: Tensor) -> None:
-        window = self.window
         if index not in buffers:
-            buffers[index] = states.new_zeros(window.state_rows, *states.shape[1:])
-        if window.new_rows is not None:
-            for new in window.new_rows:
-                buffers[index][new.row] = states[new.line]
-        elif not window.is_trial:
-            buffers[index][: len(states)] = states
+            buffers[index] = states.new_zeros(self.current.max_rows, *states.shape[1:])
+        rows = self.current.new_rows
+        buffers[index][slice(len(states)) if rows is None else rows] = states.to(buffers[index].dtype)
 
 
-class StateAndKeysLayer(InPlaceLayer, StateLayer):
+class StateAndKeysLayer(PagedLayer, StateLayer):
     """Of a block that has attention beside its recurrence, as in Falcon-H1."""
 
-    def __init__(self, window: Window, num_states: int):
-        InPlaceLayer.__init__(self, window)
-        StateLayer.__init__(self, window, num_states)
+    def __init__(self, current: CurrentPass, num_states: int):
+        PagedLayer.__init__(self, current, None)
+        StateLayer.__init__(self, current, num_states)
 
 
-def in_place_layers(config: PretrainedConfig, window: Window) -> list[Any]:
+def paged_layers(config: PretrainedConfig, current: CurrentPass) -> list[Any]:
     """The layers of a model's cache. Those of transformers that hold nothing stay."""
-    if not has_states(config):
-        return [InPlaceLayer(window) for _ in range(architecture.num_layers(config))]
 
-    def in_place(layer: Any) -> Any:
+    def paged(layer: Any) -> Any:
         match type(layer).__name__:
             case "DummyLayer":
                 return layer
             case "LinearAttentionLayer":
-                return StateLayer(window, layer.number_of_states)
+                return StateLayer(current, layer.number_of_states)
             case "LinearAttentionAndFullAttentionLayer":
-                return StateAndKeysLayer(window, layer.number_of_states)
-        return InPlaceLayer(window)
+                return StateAndKeysLayer(current, layer.number_of_states)
+        return PagedLayer(current, getattr(layer, "sliding_window", None))
 
-    return [in_place(layer) for layer in DynamicCache(config=config).layers]
+    return [paged(layer) for layer in DynamicCache(config=config).layers]

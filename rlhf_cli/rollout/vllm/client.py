@@ -30,7 +30,7 @@ from rlhf_cli.models.save import write_processor_files
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import RolloutConfig, WritingConfig
-from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.rollout.builtin.capacity import CPU_ROWS
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.stops import find_stops
 from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
@@ -82,7 +82,7 @@ class VllmClient:
         dtype = self.base.get_input_embeddings().weight.dtype
         rows = config.batch_size
         if rows == "auto":
-            rows = sampler.CPU_ROWS if on_cpu else GPU_ROWS
+            rows = CPU_ROWS if on_cpu else GPU_ROWS
         self._window = rows if self.has_images else None
         arguments = {
             "model": str(folder),

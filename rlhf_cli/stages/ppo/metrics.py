@@ -97,6 +97,7 @@ def engine_metrics(counts: Counts, engine: EngineName) -> dict[str, float]:
         "rollout/decode_steps": counts.decode_steps,
         "rollout/prefill_passes": counts.prefill_passes,
         "rollout/slot_use": counts.used_slots / max(1, counts.slots),
+        "rollout/tokens_per_step": counts.sampled / max(1, counts.sampling_slots),
     }
 
 

@@ -14,7 +14,7 @@ from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import load_config, meta_model
-from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES, cache_bytes, refilled_columns
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES, cache_bytes, paged_columns
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options import schema
@@ -135,7 +135,7 @@ class PolicyPlan:
         dtype = planned_dtype(model, for_gpu)
         self.weights = int(parameters * (NF4_BYTES if model.quantization == "nf4" else dtype.itemsize))
         length = min(length, context_length(architecture))
-        self._cache_bytes = partial(cache_bytes, architecture, dtype, 1, refilled_columns(length))
+        self._cache_bytes = partial(cache_bytes, architecture, dtype, 1, paged_columns(length))
         self._splits: list[VllmNeeds] = []
         if sampling.engine == "vllm":
             check_images(sampling.vllm, open_processor(model) if has_images else None, for_gpu)

@@ -9,9 +9,9 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import numpy as np
@@ -20,7 +20,9 @@ import torch
 from rlhf_cli.data.sample import Response
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.rollout.builtin import decoder, rows, sampler
+from rlhf_cli.rollout.builtin import capacity, decoder, drafts, rows, sampler
+from rlhf_cli.rollout.builtin.graphs import padded_rows
+from rlhf_cli.rollout.builtin.steps import Drawn
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.generation import Counts, Demand
 from rlhf_cli.rollout.request import Request, Sampled, starting_order
@@ -45,6 +47,13 @@ CHECKPOINT_BYTE = 1 / 2e9
 Length = Callable[[int], int]  # `Request.sample` -> the length of that response without a limit
 
 
+class Script(NamedTuple):
+    """The invented responses. `acceptance`: the chance that a drafted token is right; 0 for no drafts."""
+
+    length: Length
+    acceptance: float
+
+
 def attention_seconds(lengths: Iterable[int]) -> float:
     """Of a forward pass over sequences of these lengths."""
     return ATTENDED_PAIR * sum(length * (length + 1) / 2 for length in lengths)
@@ -52,12 +61,14 @@ def attention_seconds(lengths: Iterable[int]) -> float:
 
 @dataclass
 class Tally:
-    """One rank's work in one generation. `rows` and `cached` (tokens read from the KV cache) are sums over steps."""
+    """One rank's work in one generation. The counts are sums over steps; `cached` tokens are read from the KV cache."""
 
     steps: int = 0
-    rows: int = 0
-    sampled: int = 0  # `rows` without padding and rows that have ended
-    cached: int = 0
+    rows: int = 0  # computed tokens, with padding and drafts
+    sampled: int = 0
+    running: int = 0  # the rows that have sampled them
+    drafted: int = 0
+    cached: float = 0
     decoding_seconds: float = 0.0
     prefilled: int = 0
     prefill_passes: int = 0
@@ -65,11 +76,12 @@ class Tally:
     graphs: set[object] = field(default_factory=set)
     transfer_seconds: float = 0.0
 
-    def add_step(self, num_rows: int, num_cached: int, least_seconds: float) -> None:
-        self.steps += 1
-        self.rows += num_rows
-        self.cached += num_cached
-        self.decoding_seconds += max(least_seconds, READ_TOKEN * num_rows) + CACHE_BYTE * TOKEN_BYTES * num_cached
+    def add_step(self, num_rows: int, num_cached: float, least_seconds: float, times: int = 1) -> None:
+        self.steps += times
+        self.rows += times * num_rows
+        self.cached += times * num_cached
+        seconds = max(least_seconds, READ_TOKEN * num_rows) + CACHE_BYTE * TOKEN_BYTES * num_cached
+        self.decoding_seconds += times * seconds
 
     @property
     def prefill_seconds(self) -> float:
@@ -90,12 +102,12 @@ class Shell(torch.nn.Module):
     config = LLAMA3_1_8B
     _supports_attention_backend = True
 
-    def __init__(self, device: str, tallies: list[Tally], length: Length):
+    def __init__(self, device: str, tallies: list[Tally], script: Script):
         super().__init__()
         self.eval()
         self.device = torch.device(device)
         self.tallies = tallies
-        self.length = length
+        self.script = script
 
     def parameters(self, recurse: bool = True) -> Iterator[Any]:
         yield self
@@ -104,61 +116,69 @@ class Shell(torch.nn.Module):
         """The decoder reads only this signature."""
 
 
-class CountedDecoder(decoder.GraphDecoder):
-    """The decoder of a GPU whose attention skips padding. Each shape of a step is one graph."""
+class CountedDecoder(decoder.PagedDecoder):
+    """It keeps its table of pages, and computes nothing."""
 
-    def __init__(self, model: Shell, *sizes: Any):
-        super().__init__(Shell("cpu", model.tallies, model.length), *sizes)
+    def __init__(self, model: Shell, num_rows: int, num_columns: int, num_pages: int):
+        super().__init__(Shell("cpu", model.tallies, model.script), num_rows, num_columns, num_pages, reads_pages=True)
         self.tally = model.tallies[-1]
+        self.device_table = SimpleNamespace(copy_=lambda table: None)
 
-    def _has_varlen_kernel(self) -> bool:
-        return True
-
-    def _read(self, lines: Sequence[np.ndarray], *_: Any) -> None:
+    def _read(self, lines: Sequence[np.ndarray], cached: np.ndarray, *_: Any) -> None:
         self.tally.prefill_passes += 1
         self.tally.prefilled += len(lines) * max(map(len, lines))
-        self.tally.prefill_attention_seconds += attention_seconds(map(len, lines))
-
-    def reshape(self, shape: Any) -> None:
-        self._count_copy()
-        super().reshape(shape)
-
-    def _move_columns(self, end: int) -> None:
-        self._count_copy()
-        super()._move_columns(end)
-
-    def _count_copy(self) -> None:
-        """The used part of the cache is read and written twice."""
-        window = self.window
-        self.tally.decoding_seconds += 4 * CACHE_BYTE * TOKEN_BYTES * window.num_rows * (window.end - window.first)
-
-    def _compute(self, rows: int, columns: int) -> Any:
-        window = self.window
-        self._ignores_columns = True  # as the real step finds out
-        self.tally.graphs.add((rows, columns, window.num_columns))
-        self.tally.add_step(rows, rows * (window.end + 1) - int(self._all_starts.numpy()[:rows].sum()), DECODING_STEP)
-        return ()
+        lengths = cached + [len(line) for line in lines]
+        self.tally.prefill_attention_seconds += attention_seconds(lengths) - attention_seconds(cached)
 
 
-class ScriptedRows(rows.RunningRows):
-    """Rows that end at their invented lengths."""
+class ScriptedSteps:
+    """In place of `Steps`: rows end at their invented lengths, and each shape of a step is one graph."""
 
-    def _sample(self, steps: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        for _ in range(steps):
-            self.decoder.step(self.tokens)
-        length = self.decoder.model.length
-        left = np.array([length(row.request.sample) for row in self.rows]) - self.lengths
-        self.decoder.tally.sampled += int(np.minimum(left, steps).sum())
-        has_ended = np.arange(1, steps + 1)[:, None] >= left
-        return has_ended, has_ended * (self.stops.num_open + 1), np.zeros(has_ended.shape)
+    device = torch.device("cuda")
+
+    def __init__(self, decoder: CountedDecoder, stops: Any, shape: tuple[int, int], *_: Any):
+        self.decoder = decoder
+        self.stops = stops
+        self.script = decoder.model.script
+        self.padded = cache(partial(padded_rows, max_rows=shape[0]))
+        self.random = np.random.default_rng(0)
+        self.lengths, self.ends = np.zeros((2, 0), np.int64)
+
+    def add(self, first: int, requests: Sequence[Request], ends: Sequence[int]) -> None:
+        invented = [len(request.prompt) + self.script.length(request.sample) for request in requests]
+        self.lengths = np.append(self.lengths, [len(request.context) for request in requests])
+        self.ends = np.append(self.ends, np.minimum(invented, ends))
+
+    def keep(self, order: np.ndarray) -> None:
+        self.lengths = self.lengths[order]
+        self.ends = self.ends[order]
+
+    def launch(self, num_rows: int, num_tokens: int, looks_up: bool, num_steps: int) -> Callable[[], Drawn]:
+        """Each drafted token is right with the script's chance, whatever came before it."""
+        tally = self.decoder.tally
+        right = np.minimum(self.random.geometric(1 - self.script.acceptance, (num_steps, num_rows)) - 1, num_tokens)
+        after = np.minimum(self.lengths + np.minimum(right + 1, num_tokens).cumsum(0), self.ends)
+        before = np.concatenate([self.lengths[None], after[:-1]])
+        counts = after - before
+        self.lengths = after[-1]
+        num_computed = self.padded(num_rows) * num_tokens
+        tally.graphs.add((num_computed, num_tokens))
+        tally.sampled += int(counts.sum())
+        tally.add_step(num_computed, before[counts > 0].sum() / num_steps, DECODING_STEP, num_steps)
+        tally.running += int(np.count_nonzero(counts))
+        tally.drafted += num_steps * num_rows * (num_tokens - 1)
+        states = (after == self.ends) * (self.stops.num_open + 1)
+        hits = np.minimum(right, counts) if looks_up else np.full_like(counts, -1)
+        tokens = np.zeros((*counts.shape, num_tokens), np.int32)
+        return lambda: Drawn(counts, states, hits, tokens, tokens)
 
 
 class CountedBuiltin(BuiltinEngine):
     """It needs `stubbed_sampler`."""
 
-    def __init__(self, length: Length):
+    def __init__(self, script: Script):
         self.tallies: list[Tally] = []
-        self.shell = Shell("cuda", self.tallies, length)
+        self.shell = Shell("cuda", self.tallies, script)
         super().__init__(self._open_shell, None, 0)
 
     def _open_shell(self) -> AbstractContextManager[Any]:
@@ -167,41 +187,48 @@ class CountedBuiltin(BuiltinEngine):
 
 
 @cache
-def _prefill_bytes(longest: int, measure: Callable[..., tuple[int, int]] = sampler.prefill_bytes) -> tuple[int, int]:
+def _prefill_bytes(longest: int, measure: Callable[..., tuple[int, int]] = capacity.prefill_bytes) -> tuple[int, int]:
     return measure(_meta_policy(), torch.bfloat16, longest)
 
 
 @cache
 def _meta_policy() -> Any:
-    return meta_model(LLAMA3_1_8B)
+    return meta_model(LLAMA3_1_8B).to(torch.bfloat16)
 
 
 @contextmanager
 def stubbed_sampler(free_bytes: int, total_bytes: int) -> Iterator[None]:
     """Inside, the built-in engine accepts a `Shell`, and sizes its batches for a GPU with this much free memory."""
-    stubs = {
-        "open_decoder": CountedDecoder,
-        "RunningRows": ScriptedRows,
-        "plain_model": lambda model: model,
-        "check_untested_model": lambda model: None,
-        "vision_of": lambda model: None,
-        "find_stops": lambda *_: make_stops((b"a", b""), (), frozenset({1})),
-        "fast_decoding_attention": nullcontext,
-        "merged_adapters": lambda *_: nullcontext(),
-        "prefill_bytes": lambda model, dtype, longest: _prefill_bytes(longest),
-    }
 
     def no_images(model: Any, prompts: Sequence[np.ndarray], images: Any) -> Any:
         return SimpleNamespace(images=[()] * len(prompts), shift=lambda index: 0)
 
+    def rule_of_a_gpu(counted: CountedDecoder) -> drafts.DraftRule:
+        takes_drafts = counted.model.script.acceptance > 0
+        model = {"model": _meta_policy(), "device": ScriptedSteps.device}
+        return drafts.DraftRule(SimpleNamespace(**model, reads_pages=takes_drafts, takes_prefixes=True))
+
+    stubs = {
+        sampler: {
+            "open_decoder": CountedDecoder,
+            "Steps": ScriptedSteps,
+            "plain_model": lambda model: model,
+            "check_untested_model": lambda model: None,
+            "vision_of": lambda model: None,
+            "find_stops": lambda *_: make_stops((b"a", b""), (), frozenset({1})),
+            "fast_decoding_attention": nullcontext,
+            "fast_decoding_products": nullcontext,
+            "merged_adapters": lambda *_: nullcontext(),
+        },
+        capacity: {"open_decoder": CountedDecoder, "prefill_bytes": lambda _, __, longest: _prefill_bytes(longest)},
+        decoder: {"PromptImages": no_images},
+        rows: {"DraftRule": rule_of_a_gpu},
+        torch.cuda: {"mem_get_info": lambda device: (free_bytes, total_bytes)},
+    }
     with ExitStack() as stack:
-        stack.enter_context(mock.patch.multiple(sampler, **stubs))
-        # An earlier tree lacks this function.
-        stack.enter_context(mock.patch.object(sampler, "fast_decoding_products", nullcontext, create=True))
-        stack.enter_context(mock.patch.object(decoder, "PromptImages", no_images))
-        stack.enter_context(mock.patch("torch.cuda.mem_get_info", return_value=(free_bytes, total_bytes)))
-        for by_device in (decoder.PREFILL_TOKENS, rows.STEPS_PER_LOOK):
-            stack.enter_context(mock.patch.dict(by_device, cpu=by_device["cuda"]))
+        for module, replaced in stubs.items():
+            stack.enter_context(mock.patch.multiple(module, **replaced))
+        stack.enter_context(mock.patch.dict(decoder.PREFILL_TOKENS, cpu=decoder.PREFILL_TOKENS["cuda"]))
         yield
 
 
@@ -241,6 +268,7 @@ class PagedGeneration:
         self.num_rounds += 1
         self.num_cached += len(self.running)
         self.tally.sampled += len(self.running)
+        self.tally.running += len(self.running)
         self.tally.add_step(len(self.running), self.num_cached, VLLM_STEP)
         return [(key, self._finish(key)) for key in self.endings.pop(self.num_rounds, ())]
 

@@ -72,9 +72,11 @@ def test_with_fixed_weights_lag_changes_only_the_decode_steps(ppo, tmp_path):
     )
     waiting = lines(tmp_path / "0")
     lagging = lines(tmp_path / "2")
-    assert [[line["rollout/decode_steps"]] for line in waiting] == list(map(max, trained(tmp_path / "0", "tokens")))
-    for line in waiting:
-        assert line["rollout/slot_use"] == pytest.approx(line["text/length"] / line["rollout/decode_steps"])
+    for line, lengths in zip(waiting, trained(tmp_path / "0", "tokens"), strict=True):
+        steps = line["text/length"] / line["rollout/tokens_per_step"]  # of a response; the last one has drafts
+        saved = round(len(lengths) * (line["text/length"] - steps))
+        assert [line["rollout/decode_steps"] + saved] == max(lengths)
+        assert line["rollout/slot_use"] == pytest.approx(steps / line["rollout/decode_steps"])
         assert line["rollout/lag"] == line["rollout/prefilled_again_tokens"] == 0
     steps = [sum(line["rollout/decode_steps"] for line in run) for run in (waiting, lagging)]
     assert steps[1] < 0.75 * steps[0]

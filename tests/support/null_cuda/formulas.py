@@ -49,9 +49,6 @@ def varlen_attention(named):
     num_earlier, num_later = named.get("window_size") or (-1, -1)
     query_spans = pairwise(named["cu_seq_q"].tolist())
     key_spans = list(pairwise(named["cu_seq_k"].tolist()))
-    if named.get("seqused_k") is not None:
-        lengths = named["seqused_k"].tolist()
-        key_spans = [(start, start + length) for (start, _), length in zip(key_spans, lengths, strict=True)]
     results = []
     for (query_start, query_end), (key_start, key_end) in zip(query_spans, key_spans, strict=True):
         assert query_end - query_start <= named["max_q"], "a sequence has more queries than announced"

@@ -10,6 +10,7 @@ import threading
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from itertools import count
+from types import FunctionType
 
 import torch
 from torch import Tensor
@@ -230,7 +231,11 @@ def patch_compile():
     def compile_and_fill(function=None, **options):
         if function is None:
             return partial(compile_and_fill, **options)
+        from tests.support import flex_stand_in
+
         compiled = real_compile(function, **options)
+        names = function.__globals__ | {"flex_attention": flex_stand_in.flex_attention}
+        uncompiled = FunctionType(function.__code__, names, closure=function.__closure__)
         calls = count()
 
         def call(*args):
@@ -238,7 +243,7 @@ def patch_compile():
                 made = run_host_code(compiled, *args)
                 if any(map(is_gpu, args)):
                     record("compiled")
-                    fill_or_capture(made, partial(function, *each(on_cpu, args)))
+                    fill_or_capture(made, partial(uncompiled, *each(on_cpu, args)))
             return made
 
         return call

@@ -65,9 +65,8 @@ def test_hydra_7b_by_hand(llama: Path) -> None:
     assert found.phases["train"]["gathered"] == 2 * (10**9 + EDGE)
     assert found.checkpoint == 12 * (ADAPTER + critic), "optimizers of the two adapters; nothing of the base"
     assert found.host == 0
-    # Keys and values: 2 x 32 blocks x 4096 x 2 bytes = half a MiB a token, of sequences of 384 tokens and half as many
-    # columns more, so that others can begin while they run.
-    generate = {"gathered": 2 * (PARAMS + ADAPTER), "KV cache": 2**19 * (384 + 192), "logits": 12 * 32000}
+    # Keys and values: 2 x 32 blocks x 4096 x 2 bytes = half a MiB a token, of sequences of 384 tokens, or six pages.
+    generate = {"gathered": 2 * (PARAMS + ADAPTER), "KV cache": 2**19 * 384, "logits": 12 * 32000}
     # Of 24 GiB a tenth is spared, and one is CUDA's. At most 64 prompts of 256 tokens are read at a time, whose block
     # takes two thirds of 14 x 4096 + 4 x 11008 numbers a token: here those of the rows that run.
     reading = 256 * 2 * (14 * 4096 + 4 * 11008) * 2 // 3

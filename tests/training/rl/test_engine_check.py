@@ -172,7 +172,7 @@ def with_shifted_logits():
     def open_broken(*args, **kwargs):
         decoder = open_decoder(*args, **kwargs)
         step = decoder.step
-        decoder.step = lambda tokens: step(tokens).roll(1, -1)
+        decoder.step = lambda *args: step(*args).roll(1, -1)
         return decoder
 
     return mock.patch.object(sampler, "open_decoder", open_broken)

@@ -1,12 +1,11 @@
-"""Whole runs whose KV cache changes its shape, as on a GPU, keep their results over ranks and resume exactly."""
+"""Whole runs whose rows compete for the KV cache, as on a GPU, keep their results over ranks and resume exactly."""
 
 import pytest
 
-from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.builtin.slots import Slots
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows
-from tests.support.rollout_cases import use_small_cache
+from tests.support.rollout_cases import run_ahead, use_small_cache
 
 pytestmark = pytest.mark.distributed
 
@@ -16,7 +15,7 @@ OPTIONS = [
     "ppo.rollout_batch_size=16",
     "ppo.samples_per_prompt=4",
     "ppo.ppo_epochs=1",
-    "generation.min_new_tokens=36",  # so that a full batch outgrows the shapes of 48 and 64 columns
+    "generation.min_new_tokens=36",  # so that a full batch outgrows the cache
     "generation.max_new_tokens=40",
     "generation.stop=[a]",
     "train.save_every=1",
@@ -37,8 +36,8 @@ def run_in_small_cache(ranks, **case):
         num_preempted += before - len(slots.rows)
 
     with pytest.MonkeyPatch.context() as patch:
-        use_small_cache(patch, 576)
-        patch.setitem(STEPS_PER_LOOK, "cpu", STEPS_PER_LOOK["cuda"])
+        use_small_cache(patch, 256)
+        run_ahead(patch, 2)
         patch.setattr(Slots, "_preempt_rows", counted)
         (rl_cases.run_cut if "phase" in case else rl_cases.run)(ranks, **case)
     return num_preempted

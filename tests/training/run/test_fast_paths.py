@@ -22,11 +22,12 @@ from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
-from rlhf_cli.models.layout.varlen import reads_cache
+from rlhf_cli.models.layout.varlen import applies_to
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.models.memory import estimate
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import STAGES, LoraConfig, RolloutConfig
-from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.rollout.builtin import attention, capacity, sampler
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm import client
 from rlhf_cli.stages.ppo.update import Updater
@@ -99,8 +100,11 @@ def used_on_a_gpu(are_on, folder):
     merged = []
     layer.register_forward_pre_hook(lambda *_: merged.append(layer.merged))
     with (
-        mock.patch.object(sampler, "rows_at_once", return_value=2),
-        mock.patch.object(sampler, "cache_shapes", return_value=[]) as reshapes,
+        mock.patch.object(estimate, "rows_at_once", return_value=2),
+        mock.patch.object(capacity, "_least_free_bytes", return_value=2**24),
+        mock.patch.dict(capacity.PREFILL_TOKENS, cuda=32),
+        mock.patch.object(sampler, "open_decoder", side_effect=sampler.open_decoder) as opened,
+        counting(attention.PagedRows, "by_kernel") as kernel,
     ):
         responses = rollout_cases.run(model, rollout_cases.requests(5), batch_size="auto")
     with mock.patch.object(client, "VllmProcess") as process, mock.patch.object(client, "_model_folder"):
@@ -111,17 +115,17 @@ def used_on_a_gpu(are_on, folder):
     with (
         mock.patch.object(torch.cuda, "get_device_capability", return_value=(9, 0)),
         mock.patch.object(torch.backends.cudnn, "is_available", return_value=True),
-        mock.patch("rlhf_cli.models.layout.varlen._reads_correctly", return_value=True),
     ):
         used = {
             "graphs": bool(simulated_gpu.graphs),
             "graphs of vLLM": not started["enforce_eager"],
             "merged adapters": any(merged),
-            "reshaped cache": reshapes.called,
+            "more rows than fit at full length": opened.call_args.args[1] > 2,
+            "FlexAttention": kernel.called,
             "compiled": wants_compiling(None, simulated_gpu.GPU),
             "compiled on request": wants_compiling(True, simulated_gpu.GPU),
             "cuDNN": long_rows.has_cudnn(simulated_gpu.GPU),
-            "varlen": reads_cache(Heads(simulated_gpu.GPU, torch.bfloat16, 4, 2, 8, 8), 1),
+            "varlen": applies_to(Heads(simulated_gpu.GPU, torch.bfloat16, 4, 2, 8, 8)),
         }
     return used, rollout_cases.ids(responses)
 
@@ -140,8 +144,8 @@ def test_a_gpu_takes_no_fast_path_and_generates_the_same(tmp_path):
 
 
 @contextmanager
-def counting(layout):
-    with mock.patch.object(layout, "attend", autospec=True, side_effect=layout.attend) as attend:
+def counting(layout, method="attend"):
+    with mock.patch.object(layout, method, autospec=True, side_effect=getattr(layout, method)) as attend:
         yield attend
 
 

@@ -30,7 +30,7 @@ from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.trainable import matching_patterns
 from rlhf_cli.options.schema import RlConfig
-from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
+from rlhf_cli.rollout.builtin.capacity import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
@@ -184,15 +184,16 @@ class Estimate:
         return rows
 
     def rows_at_once(self, gpu_bytes: int) -> int:
-        """generation.batch_size=auto on GPUs of this size; rollout/builtin/sampler.py asks the GPU itself."""
+        """generation.batch_size=auto on GPUs of this size; rollout/builtin/capacity.py asks the GPU itself."""
         sampling, policy = self.config.generation, self.trained[0][0]
         free = round((1 - memory.SPARE) * gpu_bytes) - memory.CUDA_CONTEXT
         free -= sum(self.at_rest.values()) + self._gathered_policy
-        has_turns = self.config.environment.is_enabled
-        columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
-        refill = sampling.refill and not has_turns
-        demand = (self.num_in_flight, columns, refill, sampling.top_p, *self._prefill)
-        return memory.rows_at_once(self.planned.memo.call(memory.row_room, policy, self.dtype, free, *demand))
+        demand = (self._cache_columns, sampling.top_p, *self._prefill)
+        return min(self.num_in_flight, self.planned.memo.call(memory.rows_at_once, policy, self.dtype, free, *demand))
+
+    @property
+    def _cache_columns(self) -> int:
+        return memory.paged_columns(self.length, self.config.environment.is_enabled)
 
     @cached_property
     def concurrent_responses(self) -> int:
@@ -370,15 +371,12 @@ class Estimate:
         if self.config.generates_ahead and is_fixed:
             num_requests += self._share(self.config.eval.num_responses)
             sequences = min(num_requests, CPU_ROWS if sampling.batch_size == "auto" else sampling.batch_size)
-        refills = sampling.refill and (sequences < num_requests or self.gpu_bytes is None)
-        columns = memory.refilled_columns(self.length) if refills else self.length
-        if self.config.environment.is_enabled:
-            columns = memory.turn_columns(self.length, sampling.refill)
         per_context, most = self._prefill
+        row_bytes = self.planned.memo.call(memory.cache_bytes, policy, self.dtype, 1, self._cache_columns)
         return {
             "gathered": self._gathered_policy,
             "prefill": 0 if self.on_cpu else min(sequences * per_context, most),
-            "KV cache": sequences * self.planned.memo.call(memory.cache_bytes, policy, self.dtype, 1, columns),
+            "KV cache": sequences * row_bytes,
             "logits": memory.logit_bytes(policy, sequences, sampling.top_p),
         }
 
