@@ -7,8 +7,12 @@ import numpy as np
 import pytest
 import torch
 
+from rlhf_cli.common import notices
+from rlhf_cli.models.layout.blockwise import Blockwise
+from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.ops import fused, fused_softmax, sampling
 from rlhf_cli.ops.compiler import run_compiled
+from rlhf_cli.rollout.builtin import attention
 from tests.support.null_runs import call
 
 HIDDEN = 4096
@@ -42,6 +46,7 @@ def cases():
         fused_softmax._gradient: (logits, targets.int(), rows(5, dtype=torch.float32), torch.bfloat16),
         sampling._noisy_argmax: (logits, keys, sampling.token_hashes(VOCABULARY, logits.device)),
         sampling._logsumexp: (logits,),
+        sampling._share_before: (logits, logits.softmax(1), targets),
     }
 
 
@@ -71,15 +76,51 @@ def interpret(kernel, *args, **kwargs):
     def log1p(values):
         return tl.tensor(TensorHandle(np.log1p(values.handle.data), values.handle.dtype), values.type)
 
-    names = kernel.fn.arg_names
-    blocks = {name: size for name, size in kernel.launchers[0].config.kwargs.items() if name in names}
-    libdevice = SimpleNamespace(log1p=log1p, **{name: from_language(name) for name in ("exp", "log", "rsqrt")})
+    def tanh(values):
+        return tl.tensor(TensorHandle(np.tanh(values.handle.data), values.handle.dtype), values.type)
+
+    config = kernel.launchers[0].config
+    blocks = {name: size for name, size in config.kwargs.items() if name in kernel.fn.arg_names}
+    functions = {name: from_language(name) for name in ("exp", "log", "rsqrt")}
     source = kernel.fn.fn
-    function = FunctionType(source.__code__, source.__globals__ | {"libdevice": libdevice})
+    libdevice = SimpleNamespace(log1p=log1p, tanh=tanh, isinf=lambda values: tl.abs(values) == np.inf, **functions)
+    source.__globals__["libdevice"] = libdevice
+    function = FunctionType(source.__code__, source.__globals__)
     function.__annotations__ = source.__annotations__
-    grid = (-(-args[names.index("xnumel")] // blocks["XBLOCK"]),)
+    args, grid = kernel._interpret_args_grid(args, config)
     with mock.patch.object(JITFunction, "__call__", call_interpreted):
         InterpretedFunction(function)[grid](*map(on_cpu, args), **blocks)
+
+
+@torch.no_grad()
+def interpret_paged_attention():
+    """Return whether the start-up check passes, with heads like Qwen3-8B's and with seven to a key, sinks and a cap."""
+    from torch._inductor.runtime.triton_heuristics import CachingAutotuner
+
+    from tests.support.null_cuda import values
+
+    def compiled_only(made, compute, fill=values.fill_or_capture):
+        """Only the kernel may write its results."""
+        if is_building or compute.func is values.formulas.compute:
+            fill(made, compute)
+
+    values.fill_or_capture = compiled_only
+    torch._inductor.config.fx_graph_cache = False
+    torch._functorch.config.enable_autograd_cache = False
+    gpu = torch.device("cuda", 0)
+    variants = [
+        (Heads(gpu, torch.float16, 8, 2, 128, 128), 64, Blockwise(scale=0.1), False),
+        (Heads(gpu, torch.float16, 7, 1, 64, 64), 64, Blockwise(scale=0.2, softcap=1.0), True),
+    ]
+    is_building = True
+    assert all(attention._is_correct.__wrapped__(*variant) for variant in variants)
+    is_building = False
+    with mock.patch.object(CachingAutotuner, "run", interpret):
+        return [attention._is_correct.__wrapped__(*variant) for variant in variants], notices.handler.notices
+
+
+def test_the_code_of_paged_attention_equals_the_formula(node):
+    assert call(node, interpret_paged_attention) == [[True, True], []]
 
 
 @torch.no_grad()

@@ -176,9 +176,7 @@ class RolloutConfig(WritingConfig):
     length_sampler: list[int] | None = opt(
         None, "[min, max]: sample each response's maximum length from this range; null = max_new_tokens", ge=1
     )
-    refill: bool = opt(
-        True, "start new responses as others end (continuous batching); needs 50% more KV cache", affects_result=False
-    )
+    refill: bool = opt(True, "start new responses as others end (continuous batching)", affects_result=False)
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()

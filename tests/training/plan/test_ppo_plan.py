@@ -74,7 +74,7 @@ def test_hydra_7b_by_hand(llama: Path) -> None:
     free = round(0.9 * 24 * 2**30) - 2**30 - sum(found.at_rest.values()) - generate["gathered"]
     row = generate["KV cache"] + generate["logits"]
     assert found.rows_at_once(24 * 2**30) == free // (row + reading) > (free - 64 * reading) // row
-    assert "19 on 24 GiB, 64 on 40 GiB, 64 on 80 GiB" in dict(found.describe_generation())["generation"]
+    assert "28 on 24 GiB, 64 on 40 GiB, 64 on 80 GiB" in dict(found.describe_generation())["generation"]
 
 
 def test_four_separate_7b_models_by_hand(llama: Path) -> None:
