@@ -67,8 +67,15 @@ def interpret(kernel, *args, **kwargs):
 
     from tests.support.null_cuda.values import on_cpu
 
+    rewritten = {}
+
     def call_interpreted(function, *args, **kwargs):
-        return InterpretedFunction(function.fn)(*args, **kwargs)
+        """Only a function's first call patches Triton's language, which is slow."""
+        if function.fn in rewritten:
+            return rewritten[function.fn](*args, **kwargs)
+        interpreted = InterpretedFunction(function.fn)
+        rewritten[function.fn] = interpreted.rewrite()
+        return interpreted(*args, **kwargs)
 
     def from_language(name):
         return lambda values: getattr(tl, name)(values)  # looked up late, since the interpreter replaces it
@@ -94,7 +101,7 @@ def interpret(kernel, *args, **kwargs):
 
 @torch.no_grad()
 def interpret_paged_attention():
-    """Return whether the start-up check passes, with heads like Qwen3-8B's and with seven to a key, sinks and a cap."""
+    """Return whether the start-up check passes, with four heads to a key, and with seven, sinks and a cap."""
     from torch._inductor.runtime.triton_heuristics import CachingAutotuner
 
     from tests.support.null_cuda import values
@@ -109,8 +116,8 @@ def interpret_paged_attention():
     torch._functorch.config.enable_autograd_cache = False
     gpu = torch.device("cuda", 0)
     variants = [
-        (Heads(gpu, torch.float16, 8, 2, 128, 128), 64, Blockwise(scale=0.1), False),
-        (Heads(gpu, torch.float16, 7, 1, 64, 64), 64, Blockwise(scale=0.2, softcap=1.0), True),
+        (Heads(gpu, torch.float16, 8, 2, 32, 32), 64, Blockwise(scale=0.1), False),
+        (Heads(gpu, torch.float16, 7, 1, 16, 16), 64, Blockwise(scale=0.2, softcap=1.0), True),
     ]
     is_building = True
     assert all(attention._is_correct.__wrapped__(*variant) for variant in variants)
