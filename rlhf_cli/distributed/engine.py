@@ -26,13 +26,13 @@ from pydantic import ValidationError
 from torch import nn
 
 from rlhf_cli.distributed import in_place
-from rlhf_cli.distributed.compiled.forwards import using_kernels
 from rlhf_cli.distributed.gradient_buffers import GradientBuffers
 from rlhf_cli.distributed.ranks import SAVING, Ranks, any_rank, memory_phase
 from rlhf_cli.distributed.recomputation import Recomputation
 from rlhf_cli.distributed.tiled_mlp import gather_once_for_all_tiles
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.models.architecture import hidden_size, tower_parameters
+from rlhf_cli.models.compiled.forwards import using_kernels
 from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.internals.of_transformers import transposing_by_shape
 from rlhf_cli.models.lora import shared_copy

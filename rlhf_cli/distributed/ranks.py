@@ -245,6 +245,11 @@ def gather_objects[T](value: T) -> list[T]:
     return values
 
 
+def first_problem(problem: str | None) -> str | None:
+    """The problem of the lowest rank that has one, on every rank."""
+    return next(filter(None, gather_objects(problem)), None)
+
+
 def map_over_ranks[T, Result](function: Callable[[T], Result], items: Sequence[T]) -> list[Result]:
     """Return `function` of each item, on every rank. The ranks take the items in turn, so all must pass the same ones.
 

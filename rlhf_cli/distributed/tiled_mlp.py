@@ -13,9 +13,7 @@ import torch.nn.functional as F
 from deepspeed import zero
 from torch import Tensor, nn
 
-from rlhf_cli.models.dense_mlps import NUM_TILES, dense_mlps
-
-UNTILED = "untiled_forward"  # the method of a tiled MLP that computes one tile
+from rlhf_cli.models.dense_mlps import NUM_TILES, UNTILED, dense_mlps
 
 
 def enable_tiled_mlp(model: nn.Module) -> None:

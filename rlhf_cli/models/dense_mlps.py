@@ -15,6 +15,7 @@ from rlhf_cli.models.trainable import find_blocks
 # It does not depend on the length, so ranks whose micro-batches differ make the same calls, as ZeRO-3 requires.
 # Eight tiles leave an MLP less memory than the rest of its block.
 NUM_TILES = 8
+UNTILED = "untiled_forward"  # the method of a tiled MLP that computes one tile
 
 
 def dense_mlps(model: nn.Module) -> list[nn.Module]:

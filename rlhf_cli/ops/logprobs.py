@@ -35,7 +35,7 @@ IDENTITY = LogitTransform()
 
 
 class HeadKernels(NamedTuple):
-    """The fast paths that distributed/compiled/ has checked on the device.
+    """The fast paths that models/compiled/ has checked on the device.
 
     compiled: the softmax work runs in ops/fused_softmax.py. wide_products: CUDA's low-precision products return fp32,
     so that logits are not rounded and the weight's gradient is summed by the product itself.

@@ -31,7 +31,7 @@ UNIT = 2.0**-31 * (1 - 2.0**-24)
 # Elements of noise computed at a time on a CPU: three fp32 buffers of them stay in a core's cache.
 CPU_CHUNK = 1 << 16
 MISS_CHANCE = 1e-12  # that top_p takes the likeliest token for want of another candidate
-COMPILED = "samples_compiled"  # a model has this attribute once distributed/compiled/ has checked the kernels
+COMPILED = "samples_compiled"  # a model has this attribute once models/compiled/ has checked the kernels
 
 
 def row_keys(seed: int, samples: np.ndarray, positions: np.ndarray) -> np.ndarray:

@@ -47,7 +47,8 @@ from rlhf_cli.training.rl.models import AVERAGE, POLICY
 from rlhf_cli.training.run.automatic import apply_phase, start_facts
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_tokenizer_bundle
 from rlhf_cli.training.run.data.leakage import TRAINED_ROWS
-from rlhf_cli.training.run.model.build import OPTIMIZER, build_model
+from rlhf_cli.training.run.model.build import OPTIMIZER, model_spec
+from rlhf_cli.training.run.model.prepare import load_trainable
 from rlhf_cli.training.run.model.start import find_start, load_base, make_trainable
 from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.training.run.revisions import pinned
@@ -90,7 +91,8 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
             if config.model.tokenizer.train != "none" and not is_dir(run_dir / "tokenizer"):
                 raise ModelError(f"its tokenizer {run_dir / 'tokenizer'} is missing; restore it")
             bundle = load_tokenizer_bundle(config, run_dir, run, read_images)
-            model = build_model(config, bundle, None, tuple(manifest.get("labels") or ()) or None, run, path)
+            spec = model_spec(config, bundle, None, tuple(manifest.get("labels") or ()) or None, run, path)
+            model = load_trainable(spec, bundle, run)
     is_reward_model = not stage.iterates and config.HAS_SCORE_HEAD
     bundle = as_recorded(bundle, manifest)
     writer = ModelWriter(bundle, base if config.lora.enabled else None, is_reward_model=is_reward_model)
@@ -130,7 +132,8 @@ def scratch_run(ranks: Ranks, manifest: Manifest, config_path: str) -> Iterator[
         write_json(Path(scratch) / MANIFEST, {"commits": {}} | manifest)
         listener = StopListener(Path(scratch), ranks.rank)
         run: Run[Any] = Run(from_file(stage.config, Path(config_path)), Path(scratch), ranks, listener, None)
-        yield run, _for_loading(run)
+        run.config = _for_loading(run)
+        yield run, run.config
 
 
 def has_read_images(manifest: Manifest) -> bool:

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from rlhf_cli.common import notices
-from rlhf_cli.distributed.compiled import probe
 from rlhf_cli.distributed.device import open_device
+from rlhf_cli.models.compiled import probe
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.sampling import COMPILED
 from rlhf_cli.options.schema import LoraConfig, RolloutConfig
@@ -80,8 +80,7 @@ def generate_with_compiled_sampling():
     expected = [ids(rollout_cases.run(model, requests(7), top_p=top_p)) for top_p in (1.0, 0.7)]
     notices.install(notices.Handler())
     device = open_device()
-    with mock.patch.object(probe, "gather_objects", lambda value: [value]):
-        probe.compile_sampling(model.to(device), device)
+    probe.compile_sampling(model.to(device), device)
     found = [ids(rollout_cases.run(model, requests(7), top_p=top_p)) for top_p in (1.0, 0.7)]
     return {
         "is_compiled": hasattr(model, COMPILED),

@@ -11,12 +11,12 @@ import torch
 from torch._dynamo.utils import counters
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
-from rlhf_cli.distributed.compiled import probe
 from rlhf_cli.distributed.engine import gathered_for_generation
 from rlhf_cli.distributed.frozen import FrozenModel
-from rlhf_cli.distributed.ranks import Ranks
+from rlhf_cli.distributed.ranks import Ranks, first_problem
 from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.compiled import probe
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora import add_lora, merged_copies
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
@@ -75,8 +75,7 @@ def build(name="llama", **changes):
 def compile_alone(model):
     """Returns the line that the user reads."""
     lines = []
-    with mock.patch.object(probe, "gather_objects", lambda value: [value]):
-        probe.compile_model(model, model, True, ALONE, record_notices(lines).append)
+    probe.compile_model(model, model, ALONE.device, record_notices(lines).append)
     (line,) = lines
     return line
 
@@ -342,7 +341,6 @@ def test_sampling_is_compiled_unless_a_single_row_is_wrong(wrong, monkeypatch, n
     model = noisy(tiny_model())
     requests = rollout_cases.requests(6)
     expected = rollout_cases.ids(rollout_cases.run(model, requests))
-    monkeypatch.setattr(probe, "gather_objects", lambda value: [value])
     with compiling_with(miscompile):
         probe.compile_sampling(model, ALONE.device)
     with counting_kernels() as calls:
@@ -356,7 +354,7 @@ def test_all_ranks_fall_back_if_one_fails(ranks):
     model = build()
     lines = []
     with compiling_with(mock.Mock(side_effect=OSError) if ranks.rank == 1 else lambda function: function):
-        assert not probe.compile_model(model, model, True, ranks, record_notices(lines).append)
+        assert not probe.compile_model(model, model, ranks.device, record_notices(lines).append, agree=first_problem)
     assert "OSError" in lines[0]
 
 
@@ -366,7 +364,7 @@ def test_a_sharded_reference_is_compiled(ranks):
     reference = FrozenModel(build("qwen3_moe"), "shard", ranks)
     lines = []
     with counting_kernels(), reference.gathered() as call:
-        probe.compile_model(reference.module, call, True, ranks, record_notices(lines).append)
+        probe.compile_model(reference.module, call, ranks.device, record_notices(lines).append, agree=first_problem)
         assert call(**batch()).item() == pytest.approx(expected.item(), rel=1e-5)
     assert lines == [f"model: compiled {ALL_PARTS}"]
 
@@ -375,7 +373,8 @@ def test_a_sharded_reference_is_compiled(ranks):
 def test_zero3_trains_alike_and_generation_is_plain(ranks):
     def train(setting):
         engine = make(ranks, 3, model=build("qwen3_moe", mlp_only_layers=[0], use_cache=False))
-        probe.compile_model(engine.module, engine.forward, setting, ranks, print)
+        if probe.wants_compiling(setting, ranks.device):
+            probe.compile_model(engine.module, engine.forward, ranks.device, print)
         calls.clear()
         found = []
         for step in range(2):
@@ -390,7 +389,7 @@ def test_zero3_trains_alike_and_generation_is_plain(ranks):
         assert train(True) == pytest.approx(expected, rel=1e-5)
         assert {"_norm_gradients", "_gate_gradients", "_halves_gradient", "_rotation_gradient"} <= set(calls)
         engine = make(ranks, 2, model=build())
-        probe.compile_model(engine.module, engine.forward, True, ranks, print)
+        probe.compile_model(engine.module, engine.forward, ranks.device, print)
         calls.clear()
         with gathered_for_generation(engine) as model:
             model(input_ids=batch()["input_ids"])
@@ -406,7 +405,7 @@ def test_only_the_steps_of_a_graph_decode_with_the_compiled_kernels(ranks, stage
     engine = make(ranks, stage, model=model)
     lines = []
     with counting_kernels() as calls:
-        probe.compile_model(engine.module, engine.forward, True, ranks, lines.append, twin=engine.unhooked)
+        probe.compile_model(engine.module, engine.forward, ranks.device, lines.append, twin=engine.unhooked)
         calls.clear()
         with gathered_for_generation(engine) as generating, torch.no_grad():
             decoder = open_decoder(plain_model(generating), 2, 16, 2)
@@ -429,8 +428,7 @@ def on_simulated_gpu(breaks_products):
     if breaks_products:
         torch.addmm = lambda *args, **kwargs: addmm(*args, **kwargs | {"beta": 0})
     lines = []
-    with mock.patch.object(probe, "gather_objects", lambda value: [value]):
-        probe.compile_model(model, model, None, ALONE._replace(device=simulated_gpu.GPU), record_notices(lines).append)
+    probe.compile_model(model, model, simulated_gpu.GPU, record_notices(lines).append)
     inputs = {name: tensor.cuda() for name, tensor in batch().items()}
     logits = model.model(inputs["input_ids"]).last_hidden_state.double() @ model.lm_head.weight.double().T
     expected = logits.log_softmax(-1).gather(-1, inputs["targets"][..., None]).flatten()

@@ -8,7 +8,6 @@ from transformers import AttentionInterface
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.distributed.layout_probes import require_splitting
 from rlhf_cli.distributed.sequence_parallel import with_sequence_groups
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch.job import checked
@@ -17,6 +16,7 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.sequence_shard import exchanged_heads
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.training.run.model.attention import require_splitting
 from tests.support import ROOT
 from tests.support.families import FAMILIES, automatic_model, family_model
 from tests.support.family_runs import ZERO3, FamilyRuns

@@ -30,7 +30,7 @@ needs_varlen = pytest.mark.skipif(varlen._torch_function() is None, reason="this
 
 @pytest.fixture(autouse=True)
 def one_rank_without_earlier_checks(monkeypatch):
-    monkeypatch.setattr("rlhf_cli.distributed.layout_probes.gather_objects", lambda value: [value])
+    monkeypatch.setattr("rlhf_cli.distributed.ranks.gather_objects", lambda value: [value])
     forget_checks()
     yield
     forget_checks()

@@ -18,9 +18,9 @@ from rlhf_cli.data.images import load_image
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.layout.probes import why_not_shared
 from rlhf_cli.models.lora import add_lora
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.save import save_model

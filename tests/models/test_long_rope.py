@@ -9,10 +9,10 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.layout.probes import why_not_shared
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.rollout.builtin.sampler import generate, open_slots

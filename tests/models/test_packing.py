@@ -41,7 +41,7 @@ PACKED = [name for name in FAMILIES if name not in NOT_PACKED]
 @pytest.fixture
 def start(monkeypatch):
     """Starts a run with packing on one rank. Returns whether it packs."""
-    monkeypatch.setattr("rlhf_cli.distributed.layout_probes.gather_objects", lambda value: [value])
+    monkeypatch.setattr("rlhf_cli.distributed.ranks.gather_objects", lambda value: [value])
     monkeypatch.setattr(fast_kernels, "are_allowed", True)
 
     def prepare(model, varlen_attention=True):

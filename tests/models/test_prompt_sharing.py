@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from rlhf_cli.data.batches import collate_groups, split_groups
-from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.models.heads.reward_head import enable_scores, new_reward_model
+from rlhf_cli.models.layout.probes import why_not_shared
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.options.schema import LoraConfig

@@ -11,8 +11,7 @@ from transformers import AttentionInterface, JambaConfig, Qwen3_5ForCausalLM
 from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
 
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.distributed.compiled import probe
-from rlhf_cli.distributed.ranks import Ranks
+from rlhf_cli.models.compiled import probe
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.documents import use_documents
 from rlhf_cli.models.layout.recurrent import why_no_borders
@@ -108,9 +107,8 @@ def test_losses_and_gradients_with_the_formulas_of_compiled_modules(monkeypatch)
     expected = with_gradients(model, separate_loss(model, ROWS))
     monkeypatch.setattr(compiler, "compile_function", lambda function: function)
     monkeypatch.setattr(compiler, "_compiled", {})
-    monkeypatch.setattr(probe, "gather_objects", lambda value: [value])
     lines = []
-    probe.compile_model(model, model, True, Ranks(0, 1, 0, torch.device("cpu")), lines.append)
+    probe.compile_model(model, model, torch.device("cpu"), lines.append)
     assert "norms" in lines[0]
     assert_packs(model, expected)
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from transformers import AttentionInterface, AttentionMaskInterface, AutoModelForCausalLM
 from transformers.masking_utils import flash_attention_mask
 
-from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.layout.probes import why_not_shared
 from rlhf_cli.models.load import turn_off_dropout
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.stages.ppo.update import mini_batches

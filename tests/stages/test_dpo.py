@@ -230,7 +230,7 @@ def test_labels_are_refused(run_on_ranks: Any, policy: Path, tmp_path: Path) -> 
 
 
 def run_without_a_compiler(ranks, run_dir, overrides):
-    with mock.patch("rlhf_cli.distributed.compiled.probe._agreed_problem", return_value="there is no compiler"):
+    with mock.patch("rlhf_cli.models.compiled.probe._first_problem", return_value="there is no compiler"):
         run_stage("dpo", ranks, run_dir, overrides)
 
 

@@ -29,6 +29,7 @@ from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.sft import LanguageModelObjective
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data import as_started
+from rlhf_cli.training.run.model import prepare
 from rlhf_cli.training.run.model.writer import ModelWriter
 from rlhf_cli.training.run.saving import schedule
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
@@ -118,7 +119,7 @@ def run_sft_drawing_all_blocks(ranks: Ranks, run_dir: str, overrides: list[str])
         return made[-1]
 
     draw = lambda num_blocks, count, seed, number: sorted(range(num_blocks), reverse=number % 2 == 1)
-    with mock.patch.object(trainer, "make_engine", make), mock.patch.object(trainer, "lisa_draw", draw):
+    with mock.patch.object(prepare, "make_engine", make), mock.patch.object(trainer, "lisa_draw", draw):
         run_sft(ranks, run_dir, overrides)
     assert len(made) == 3
 

@@ -81,7 +81,9 @@ def opened(ranks: Ranks, run_dir: str, config: PpoConfig) -> Models:
     where.mkdir(parents=True, exist_ok=True)
     process = RankProcess(ranks.rank, ranks.world_size, io.StringIO(), StopListener(where, ranks.rank))
     run = open_run(config, where, process, ranks)
-    return Models(run, pretrained_tokenizer_bundle(config.model, config.data.template))
+    models = Models(run, pretrained_tokenizer_bundle(config.model, config.data.template))
+    models.prepare()
+    return models
 
 
 Pairs = list[tuple[np.ndarray, np.ndarray]]  # the tokens of prompts and responses

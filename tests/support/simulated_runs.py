@@ -18,11 +18,11 @@ from unittest import mock
 import torch
 from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeConfig
 
-from rlhf_cli.distributed import layout_probes
 from rlhf_cli.distributed.board import Board
 from rlhf_cli.distributed.process import RankProcess, StopListener
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.models import load
+from rlhf_cli.models.layout import probes
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.rollout.vllm import client as vllm
@@ -222,7 +222,7 @@ def without_values():
         stack.enter_context(mock.patch.object(vllm_weights, "checkpoint_weights", convert_nothing))
         stack.enter_context(mock.patch.object(dpo.PreferenceObjective, "loss", loss_without_values))
         stack.enter_context(mock.patch.object(scoring, "source_values", score_by_position))
-        stack.enter_context(mock.patch.object(layout_probes._Probe, "verdict", return_value=None))
+        stack.enter_context(mock.patch.object(probes._Probe, "verdict", return_value=None))
         stack.enter_context(mock.patch.object(Board, "is_finished", True))  # the other ranks never report
         stack.enter_context(mock.patch.object(trainer.Loop, "_step", step_without_stopping))
         yield

@@ -2,7 +2,7 @@
 
 Positions restart with each document. A model keeps the documents apart by the layout of documents.py, or because
 transformers reads them off the positions. Otherwise they see each other without any warning, so a run probes the model
-(distributed/layout_probes.py). This file has the obstacles that show without weights.
+(models/layout/probes.py). This file has the obstacles that show without weights.
 """
 
 from __future__ import annotations

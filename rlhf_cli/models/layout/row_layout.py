@@ -3,7 +3,7 @@
 Only attention mixes tokens, so every other layer can work on rows in any arrangement. A `RowLayout` takes them apart
 for attention: documents.py, shared_prefix.py and sequence_shard.py have one each. It reaches the attention function as
 a keyword argument of the model, so calls without one are not affected, and a block that is recomputed in the backward
-pass gets it again. distributed/layout_probes.py checks that a model honors it.
+pass gets it again. models/layout/probes.py checks that a model honors it.
 
 Shapes: B rows, T tokens; H query heads, K key/value heads, D head width.
 """

@@ -20,7 +20,6 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
-from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.distributed.ranks import out_of_memory
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import long_rope
@@ -33,6 +32,7 @@ from rlhf_cli.models.heads.reward_head import (
     score_scale,
     set_score_scale,
 )
+from rlhf_cli.models.layout.probes import why_not_shared
 from rlhf_cli.models.layout.row_layout import enable_layouts, why_no_layout
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.load import grow_embeddings, resolve_dtype

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.common.notices import notify
-from rlhf_cli.distributed.compiled.forwards import using_kernels
+from rlhf_cli.models.compiled.forwards import using_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
 
 ROUNDING = 0.02  # of the largest logit, between a graph and the same step without one: kernels may differ

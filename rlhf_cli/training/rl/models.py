@@ -23,22 +23,17 @@ from rlhf_cli.distributed import engine as engines
 from rlhf_cli.distributed import zero_state
 from rlhf_cli.distributed.checkpoint import CheckpointPart
 from rlhf_cli.distributed.engine import Engine
-from rlhf_cli.distributed.frozen import FrozenModel, load_frozen, with_resolved_dtype
-from rlhf_cli.distributed.ranks import GENERATION, SCORING, memory_phase
-from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
+from rlhf_cli.distributed.frozen import FrozenModel, Placement, load_frozen, with_resolved_dtype
+from rlhf_cli.distributed.ranks import GENERATION, LOADING, SCORING, memory_phase
 from rlhf_cli.distributed.zero_state import Ema
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads import reward_head
-from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.heads.reward_head import ScoreScale
-from rlhf_cli.models.load import num_positions, resolve_dtype, turn_off_dropout
+from rlhf_cli.models.load import num_positions, resolve_dtype
 from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
-from rlhf_cli.models.recomputation import enable_gradient_checkpointing, planned_recomputation
-from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.sampled_ids import accept_sampled_ids
-from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
-from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.options.schema import RewardSourceConfig, RlConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import RewardModelInfo
@@ -56,14 +51,14 @@ from rlhf_cli.training.plan.rl.sources import (
     frozen_placement,
     reference_placement,
 )
+from rlhf_cli.training.rl.sharing import choose_batching
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, rl_inputs, show_inputs
 from rlhf_cli.training.run.model.end_tokens import find_end_tokens
-from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
+from rlhf_cli.training.run.model.prepare import ModelSpec, TrainedModel, prepare_frozen, prepare_trained
 from rlhf_cli.training.run.model.start import Start, find_start, load_base, load_reference, make_trainable
 from rlhf_cli.training.run.model.teacher_prompts import TeacherPrompts
 from rlhf_cli.training.run.model.untrained_tokens import check_untrained_tokens
-from rlhf_cli.training.run.model.writer import ModelWriter
 from rlhf_cli.training.run.revisions import pinned
 from rlhf_cli.training.run.saving.contents import (
     Output,
@@ -82,7 +77,7 @@ AVERAGE = "ema"
 
 
 class Models:
-    """The loaded models of a run. All ranks create it together.
+    """The models of a run, which exist after `prepare`. All ranks use it together.
 
     Args:
         checkpoint: The directory from which the caller will load `parts`.
@@ -97,9 +92,6 @@ class Models:
         positions: The shortest context length of the policy, the critic and the reference.
         num_read: The parameters of the reference and the reward models that each token is multiplied with.
         writers: Save the policy and the critic, by name.
-
-    Raises:
-        ModelError: A model is missing, is of the wrong kind, or does not fit the others.
     """
 
     def __init__(
@@ -109,7 +101,6 @@ class Models:
         checkpoint: Path | None = None,
         teacher_prompts: TeacherPrompts | None = None,
     ):
-        config = run.config
         self.bundle = bundle
         self.format = response_format(bundle.tokenizer, bundle.template)
         self.run = run
@@ -117,24 +108,33 @@ class Models:
         self._has_logged_inputs = False
         self.processor = bundle.used_processor
         self._handed_over = run.run_dir / ".vllm"
-        if run.ranks.is_main:  # a start that was killed may have left it
-            shutil.rmtree(self._handed_over, ignore_errors=True)
-        self.engine_name = cast(EngineName, config.generation.engine)  # the memory plan has replaced `auto`
-        self.writers: dict[str, ModelWriter] = {}
-        self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
-        self._start = find_start(config.model.path, config.model.revision)
-        policy_path, reference = find_paths(config, bundle)
-        self.ends = find_end_tokens(config, bundle, run.say)
+        self.engine_name = cast(EngineName, run.config.generation.engine)  # the memory plan has replaced `auto`
+        self.dtype = resolve_dtype(run.config.model.dtype, run.ranks.device)
+        self._start = find_start(run.config.model.path, run.config.model.revision)
         self.teacher_prompts = teacher_prompts
-        critic = find_critic(config, bundle, policy_path)
         self._base: PreTrainedModel | None = None  # with LoRA the policy's, without the adapter; others may read it
         self._initial_policy: nn.Module | None = None  # with LoRA: `_base`, and the adapter to start from
         self._checkpoint = checkpoint
         self.is_resumed = checkpoint is not None
-        self.policy = self._load_policy()
-        self.critic = None if critic is None else self._load_critic(critic)
-        self.reference = self._load_reference(reference)
         self.frozen_rewards: list[FrozenModel] = []
+
+    @memory_phase(LOADING)
+    def prepare(self) -> None:
+        """Load and prepare all models. Raises ModelError if one is missing or does not fit the others."""
+        run = self.run
+        config = self.config
+        if run.ranks.is_main:  # a start that was killed may have left it
+            shutil.rmtree(self._handed_over, ignore_errors=True)
+        policy_path, reference = find_paths(config, self.bundle)
+        self.ends = find_end_tokens(config, self.bundle, run.say)
+        critic = find_critic(config, self.bundle, policy_path)
+        trained = {POLICY: self._prepare_policy()}
+        if critic is not None:
+            trained[CRITIC] = self._prepare_critic(critic)
+        self.writers = {name: model.writer for name, model in trained.items()}
+        self.policy = trained[POLICY].engine
+        self.critic = trained[CRITIC].engine if CRITIC in trained else None
+        self.reference = self._prepare_reference(reference, trained[POLICY])
         self.rewards = open_rewards(config.reward, run.ranks.device, self._load_reward_model)
         for source in self.rewards.sources:
             if isinstance(source, ModelSource) and config.train.share_prompts == "never":
@@ -146,9 +146,8 @@ class Models:
             long_rope.follow_vllm(self.policy.module, self._max_length)
             if not config.models.has_teacher:
                 long_rope.follow_vllm(self.reference.module, self._max_length)
-        self.average: Ema | None = None
-        if config.models.ema_decay is not None:
-            self.average = Ema(self.policy, config.models.ema_decay)
+        self.batching = choose_batching(run, {name: model.engine for name, model in trained.items()}, self.reference)
+        self.average = None if config.models.ema_decay is None else Ema(self.policy, config.models.ema_decay)
 
     @property
     def config(self) -> RlConfig:
@@ -287,7 +286,7 @@ class Models:
         factor = self.value_scale.factor
         return {n: t * factor if reward_head.HEAD in n.split(".") else t for n, t in weights.items()}
 
-    def _load_policy(self) -> Engine:
+    def _prepare_policy(self) -> TrainedModel:
         config = self.config
         start = self._start
         num_tokens = len(self.bundle.tokenizer)
@@ -296,95 +295,79 @@ class Models:
             delivered = find_start(continued, None)
             start = start._replace(adapter=delivered.adapter) if config.lora.enabled else delivered
         start = start.resuming(self._checkpoint, POLICY)
-        model = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens)
-        if config.lora.enabled:
-            self._base = shared_copy(model)
-        trained = make_trainable(model, config, start, self.run.say, num_tokens)
-        check_untrained_tokens(trained, config, self.bundle, self.ends.policy, self.is_resumed)
-        prepare_expert_adapters(trained, self.run)  # before the snapshot, so that the reference rounds alike
-        self._initial_policy = self._base
-        if config.lora.enabled and self._start.adapter is not None:
-            initial = trained
-            if continued is not None:
-                initial = make_trainable(shared_copy(self._base), config, self._start, lambda _: None, num_tokens)
-                prepare_expert_adapters(initial, self.run)
-            self._initial_policy = frozen_snapshot(initial)
-        enable_router_loss(trained, config.model.router_aux_loss_coef, self.run.say)
-        return self._train(trained, POLICY, config.optim.lr, start.path, str(continued or config.model.path))
 
-    def _load_critic(self, origin: CriticSource) -> Engine:
+        def load() -> PreTrainedModel:
+            model = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens)
+            if config.lora.enabled:
+                self._base = shared_copy(model)
+            return model
+
+        def adjust(model: nn.Module) -> None:
+            check_untrained_tokens(model, config, self.bundle, self.ends.policy, self.is_resumed)
+            self._initial_policy = self._base
+            if config.lora.enabled and self._start.adapter is not None:
+                if continued is not None:
+                    model = make_trainable(shared_copy(self._base), config, self._start, lambda _: None, num_tokens)
+                self._initial_policy = frozen_snapshot(model)
+
+        resumed = self._checkpoint and self._checkpoint / POLICY
+        spec = ModelSpec(POLICY, start, load, adjust, resumed, origin=str(continued or config.model.path))
+        return prepare_trained(spec, self.bundle, self.run)
+
+    def _prepare_critic(self, source: CriticSource) -> TrainedModel:
         config = self.config
-        num_tokens = len(self.bundle.tokenizer)
-        start = Start(origin.path, origin.revision, origin.adapter).resuming(self._checkpoint, CRITIC)
-        if config.models.shares_base:
-            assert self._base is not None, "checked by the schema"
-            base = reward_head.shared_classifier(self._base, None, config.train.seed)
-        else:
-            base = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens, classifier=True)
-        model = make_trainable(
-            base, config, start, lambda line: self.run.say(f"{CRITIC}: {line}"), skips_unmatched_patterns=True
-        )
-        prepare_expert_adapters(model, self.run)
-        accept_sampled_ids(model, self.processor)
-        if origin.scale is None:
-            reward_head.zero_score_head(model)
-        else:
-            reward_head.set_score_scale(plain_model(model).config, origin.scale)
-        return self._train(model, CRITIC, config.models.critic_lr or config.optim.lr, origin.path, origin.about)
+        start = Start(source.path, source.revision, source.adapter).resuming(self._checkpoint, CRITIC)
 
-    def _train(self, model: nn.Module, name: str, lr: float, path: str, about: str) -> Engine:
-        """Put POLICY or CRITIC under an engine. path: what an adapter belongs to."""
-        config = self.config
-        ranks = self.run.ranks
-        if config.model.gradient_checkpointing:
-            enable_gradient_checkpointing(plain_model(model), config.model.recomputed_fraction)
-        if config.model.tiled_mlp:
-            enable_tiled_mlp(model)
-        (enable_loss if name == POLICY else reward_head.enable_scores)(model)
-        enable_images(model, self.processor, config.model.train_vision != "none", is_sampled=True)
-        saved_config = turn_off_dropout(model)
-        base = path if config.lora.enabled else None
-        self.writers[name] = ModelWriter(self.bundle, base, saved_config).with_base_digests(ranks)
-        steps = None if self._checkpoint is None else zero_state.saved_steps(self._checkpoint / name)
-        groups = engines.param_groups(model, config.optim.weight_decay, steps)
-        optim = replace(config.optim, lr=lr)
-        recomputation = planned_recomputation(config.model.gradient_checkpointing)
-        engine = engines.make_engine(model, groups, optim, config.deepspeed, self.dtype, ranks, recomputation)
-        engine.module.train()  # gradient checkpointing works in training mode only; dropout is off
-        trainable, total = count_parameters(engine.module)
-        precision = str(self.dtype).removeprefix("torch.")
-        self.run.say(f"{name}: {about}; {trainable:,} of {total:,} parameters are trained, {precision}")
-        return engine
+        def load() -> PreTrainedModel:
+            if config.models.shares_base:
+                assert self._base is not None, "checked by the schema"
+                return reward_head.shared_classifier(self._base, None, config.train.seed)
+            num_tokens = len(self.bundle.tokenizer)
+            return load_base(config, start, self.dtype, self.run.ranks.device, num_tokens, classifier=True)
 
-    def _load_reference(self, path: str | None) -> FrozenModel:
+        def adjust(model: nn.Module) -> None:
+            accept_sampled_ids(model, self.processor)
+            if source.scale is None:
+                reward_head.zero_score_head(model)
+            else:
+                reward_head.set_score_scale(plain_model(model).config, source.scale)
+
+        resumed = self._checkpoint and self._checkpoint / CRITIC
+        spec = ModelSpec(CRITIC, start, load, adjust, resumed, has_score_head=True, is_critic=True, origin=source.about)
+        return prepare_trained(spec, self.bundle, self.run)
+
+    def _prepare_reference(self, path: str | None, policy: TrainedModel) -> FrozenModel:
         """path: None = the policy's base, with the adapter that the policy starts from if there is one."""
+        models = self.config.models
         settings = self.config.model
         start = self._start
         ranks = self.run.ranks
-        if path is None:
-            assert self._initial_policy is not None
-            enable_loss(self._initial_policy)
-            enable_images(self._initial_policy, self.processor, is_sampled=True)
-            self.num_read += multiplied_parameters(self._initial_policy).total
-            adapter = "without the adapter" if start.adapter is None else f"with the adapter {start.adapter}"
-            self.run.say(f"reference: the policy's base, {adapter}")
-            return FrozenModel(self._initial_policy, "keep", ranks)
-        if self.config.models.reference is not None:
-            start = find_start(self.config.models.reference, None)
+        if models.reference is not None and path is not None:
+            start = find_start(models.reference, None)
             settings = pinned(replace(settings, path=start.path, revision=start.revision), self.run.run_dir, ranks)
             start = start._replace(revision=settings.revision)
 
         def load(device: torch.device) -> nn.Module:
-            model = load_reference(start, settings, self.dtype, device, len(self.bundle.tokenizer))
-            enable_loss(model)
-            accept_sampled_ids(model, self.processor)
-            enable_images(model, self.processor, is_sampled=True)
+            if path is None:
+                assert self._initial_policy is not None
+                model = self._initial_policy
+            else:
+                model = load_reference(start, settings, self.dtype, device, len(self.bundle.tokenizer))
+                accept_sampled_ids(model, self.processor)
             self.num_read += multiplied_parameters(model).total
             return model
 
-        placement = reference_placement(self.config, ranks.world_size, ranks.device.type == "cuda")
-        self.run.say(f"{self.config.models.reference_role}: {start.adapter or path}, {AT_REST[placement]}")
-        return load_frozen(load, placement, ranks)
+        placement: Placement = "keep"
+        if path is None:
+            adapter = "without the adapter" if start.adapter is None else f"with the adapter {start.adapter}"
+            self.run.say(f"reference: the policy's base, {adapter}")
+        else:
+            placement = reference_placement(self.config, ranks.world_size, ranks.device.type == "cuda")
+            self.run.say(f"{models.reference_role}: {start.adapter or path}, {AT_REST[placement]}")
+        copy_of = policy.engine.module if models.reference is None else None
+        return prepare_frozen(
+            models.reference_role, load, placement, policy.is_compiled, self.bundle, self.run, copy_of
+        )
 
     def _load_reward_model(self, source: RewardSourceConfig, info: RewardModelInfo, device: torch.device) -> nn.Module:
         """The model behind a reward source, as reward.model asks for it: over the policy's frozen base

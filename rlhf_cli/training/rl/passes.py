@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.distributed.compiled.probe import compile_model, compile_sampling
 from rlhf_cli.ops.kl import MIN_RESPONSES
 from rlhf_cli.options.schema import RewardMaximizingConfig
 from rlhf_cli.training.rl.forward import (
@@ -25,8 +24,6 @@ from rlhf_cli.training.rl.forward import (
     response_batches,
 )
 from rlhf_cli.training.rl.models import Models
-from rlhf_cli.training.rl.sharing import choose_batching, prepare_models
-from rlhf_cli.training.run.data.images import check_image_inputs
 
 RESPONSES_PER_KL_SAMPLE = 16
 MIN_KL_SAMPLES = 4
@@ -34,16 +31,13 @@ MIN_DISTANCE = 1e-3  # nats per token: over a hundred times the rounding between
 
 
 class ForwardPasses:
-    """The passes of one run, which all use the same micro-batch settings. All ranks create it together."""
+    """The passes of one run, which all use the same micro-batch settings."""
 
     def __init__(self, models: Models):
         self.models = models
         self.config = models.config
         self.run = models.run
-        _compile(models)
-        check_image_inputs(models.policy.module, models.policy.forward, self.run.ranks)
-        prepare_models(models)
-        self.batching = choose_batching(models)
+        self.batching = models.batching
 
     def policy_and_reference(
         self, samples: Sequence[Sample], temperature: float | None = None, known: Tensor | None = None
@@ -125,20 +119,3 @@ def num_kl_samples(config: RewardMaximizingConfig, num_responses: int) -> int:
         is_filtered = config.generation.filters or config.reward.discarding
         wanted = max(MIN_RESPONSES if is_filtered else MIN_KL_SAMPLES, num_responses // RESPONSES_PER_KL_SAMPLE)
     return min(wanted, num_responses)
-
-
-def _compile(models: Models) -> None:
-    """Apply model.compile to the trained models, and to the reference so that it rounds like the policy."""
-    run = models.run
-    setting = models.config.model.compile
-    compile_one = partial(compile_model, setting=setting, ranks=run.ranks, say=run.say)
-    is_compiled = compile_one(models.policy.module, models.policy.forward, name="policy", twin=models.policy.unhooked)
-    run.update_manifest(compiled=is_compiled)
-    if not is_compiled:
-        return
-    if models.engine_name == "own":
-        compile_sampling(models.policy.unhooked, run.ranks.device)
-    if models.critic is not None:
-        compile_one(models.critic.module, models.critic.forward, name="critic")
-    with models.reference.gathered() as call:
-        compile_one(models.reference.module, call, name=models.config.models.reference_role)

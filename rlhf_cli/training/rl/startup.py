@@ -11,12 +11,11 @@ from pathlib import Path
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
-from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.function.source import check_functions
@@ -102,9 +101,9 @@ def _load_models(
     teacher_prompts = open_teacher_prompts(config, bundle, prompts, conventions_of(run))
     run.announce("loading the models")
     check_functions(config.reward)
-    fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
-    with memory_phase(LOADING):
-        return Models(run, bundle, checkpoint, teacher_prompts)
+    models = Models(run, bundle, checkpoint, teacher_prompts)
+    models.prepare()
+    return models
 
 
 def _prepare_rewards(models: Models, prompts: PreparedPrompts, state: RlState) -> None:

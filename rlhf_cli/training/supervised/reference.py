@@ -28,23 +28,19 @@ from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
 from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.cache import append_columns, cache_root, load_entry, new_entry
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.distributed.compiled.probe import compile_model, wants_compiling
-from rlhf_cli.distributed.frozen import load_frozen
 from rlhf_cli.distributed.ranks import REFERENCE, broadcast_object, memory_phase
 from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import text_config
-from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.compiled.probe import wants_compiling
 from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.load import meta_model, resolve_dtype
-from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.options.schema import PreferenceConfig
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.model.attention import prepare_attention
 from rlhf_cli.training.run.model.build import model_start
-from rlhf_cli.training.run.model.expert_adapters import factor_if_all_agree, why_not_factored
+from rlhf_cli.training.run.model.prepare import prepare_frozen
 from rlhf_cli.training.run.model.start import load_reference, policy_config
 from rlhf_cli.training.run.resumable_pass import measure_in_parts, remove_parts
 from rlhf_cli.training.run.session import Run
@@ -142,21 +138,15 @@ def _measure_reference(
     ranks = run.ranks
     start = model_start(config)
     dtype = resolve_dtype(config.model.dtype, ranks.device)
-    obstacles: list[str | None] = []
 
     def load(place: torch.device) -> nn.Module:
-        loaded = load_reference(start, config.model, dtype, place, len(bundle.tokenizer), not config.lora.enabled)
-        enable_loss(loaded)
-        enable_images(loaded, bundle.used_processor)
-        obstacles.append(why_not_factored(loaded, run))  # while its parameters have their shapes
-        return loaded
+        return load_reference(start, config.model, dtype, place, len(bundle.tokenizer), not config.lora.enabled)
 
     is_sharded = config.deepspeed.zero_stage == 3 and ranks.world_size > 1
-    frozen = load_frozen(load, "shard" if is_sharded else "keep", ranks)
-    factor_if_all_agree(frozen.module, obstacles[0], run)
-    with frozen.gathered() as model:
-        compile_model(frozen.module, model, config.model.compile, ranks, run.say, "reference")
-        prepare_attention(model, model, run, "reference")
+    compiles = wants_compiling(config.model.compile, ranks.device)
+    with prepare_frozen(
+        "reference", load, "shard" if is_sharded else "keep", compiles, bundle, run
+    ).gathered() as model:
         quiet_run = replace(run, display=None)  # the policy's reader reports whether prompts are shared
         reader = policy_reader(model, data, config.train, share_prompts, bundle, quiet_run)
 

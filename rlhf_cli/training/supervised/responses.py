@@ -19,7 +19,6 @@ from rlhf_cli.data.batches import GroupBatch, collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
 from rlhf_cli.distributed.engine import Engine
-from rlhf_cli.distributed.layout_probes import sharing_obstacle
 from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
@@ -27,6 +26,7 @@ from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.schema import TrainConfig
 from rlhf_cli.training.finite import recovery_advice
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
+from rlhf_cli.training.run.model.attention import sharing_obstacle
 from rlhf_cli.training.run.session import Run, TrainingConfig
 from rlhf_cli.training.supervised.loop import StepData
 

@@ -5,26 +5,21 @@ A stage calls `prepare_run`, and then `train_model` with its `Objective`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import nn
-from transformers import PretrainedConfig
 
 from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.distributed import zero_state
 from rlhf_cli.distributed.checkpoint import CheckpointPart, Parts
-from rlhf_cli.distributed.compiled.probe import compile_model
-from rlhf_cli.distributed.engine import Engine, gathered_state_dict, make_engine, param_groups
-from rlhf_cli.distributed.ranks import LOADING, from_main, memory_phase
+from rlhf_cli.distributed.engine import Engine, gathered_state_dict
+from rlhf_cli.distributed.ranks import from_main
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length, plain_model
-from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
-from rlhf_cli.models.lora import set_dropout
-from rlhf_cli.models.recomputation import planned_recomputation
+from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schedule import learning_rate
@@ -33,13 +28,12 @@ from rlhf_cli.reporting.closing import describe_metrics
 from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, logged_without_evaluation, measured_peak_flops
 from rlhf_cli.store.layout import LAST_MODEL
 from rlhf_cli.training.plan.supervised import RowSizes, data_facts, plan_memory
-from rlhf_cli.training.run.data.images import check_image_inputs, for_data
+from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
 from rlhf_cli.training.run.data.reparse import count_data_changes
 from rlhf_cli.training.run.data.tax_text import load_tax_text
-from rlhf_cli.training.run.model.attention import prepare_attention
-from rlhf_cli.training.run.model.build import OPTIMIZER, WEIGHTS, build_model, model_config, model_path
-from rlhf_cli.training.run.model.expert_adapters import prepare_expert_adapters
+from rlhf_cli.training.run.model.build import OPTIMIZER, WEIGHTS, model_config, model_spec
+from rlhf_cli.training.run.model.prepare import new_engine, prepare_trained
 from rlhf_cli.training.run.model.trial import try_largest_pass
 from rlhf_cli.training.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
@@ -118,24 +112,18 @@ def train_model(
     if labels:
         run.update_manifest(labels=list(labels))  # for training/checkpoint_model.py
     run.announce("loading the model")
-    with memory_phase(LOADING):
-        model = build_model(config, bundle, data.train, labels, run, checkpoint)
-    if checkpoint is not None and uses_lisa:
-        lisa_apply(plain_model(model), lisa_blocks(config, model, max(0, state.step - 1)))
-    saved_config = _configure_dropout(config, model)
-    prepare_expert_adapters(model, run)
-    engine = _first_engine(config, model, dtype, run, checkpoint)
-    base = model_path(config) if config.lora.enabled else None
-    writer = ModelWriter(bundle, base, saved_config, config.HAS_SCORE_HEAD).with_base_digests(run.ranks)
+    spec = model_spec(config, bundle, data.train, labels, run, checkpoint)
+
+    def adjust(model: nn.Module) -> None:
+        spec.adjust(model)
+        if checkpoint is not None and uses_lisa:
+            lisa_apply(plain_model(model), lisa_blocks(config, model, max(0, state.step - 1)))
+
+    engine, writer, _ = prepare_trained(spec._replace(adjust=adjust), bundle, run)
     result_bytes = _result_bytes(config, engine)
     if not checkpointer.attach(lambda: checkpoint_parts(engine, writer, uses_lisa), lambda: result_bytes):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 
-    setting = config.model.compile
-    is_compiled = compile_model(engine.module, engine.forward, setting, run.ranks, run.say, twin=engine.unhooked)
-    run.update_manifest(compiled=is_compiled)
-    check_image_inputs(engine.module, engine.forward, run.ranks)
-    prepare_attention(engine.module, engine.forward, run, is_packed=config.packs_rows)
     try_largest_pass([engine], RowSizes.of(config, data).largest_pass(config), run, per_token=config.HAS_REFERENCE)
     objective = make_objective(engine)
     tax_meter = None if tax_text is None else TaxMeter(tax_text, state, run)
@@ -148,7 +136,7 @@ def train_model(
 
     def next_engine(current: Engine, step: int) -> Engine:
         nonlocal engine  # the checkpointer must save the new one
-        engine = redraw_lisa(current, step, config, dtype, run) if uses_lisa else current
+        engine = redraw_lisa(current, step, config, run) if uses_lisa else current
         return engine
 
     def save_best(current: Engine) -> None:
@@ -185,36 +173,6 @@ def train_model(
     else:
         checkpointer.after_training()
     return finish(config, loop, writer, checkpointer)
-
-
-def _configure_dropout(config: SupervisedConfig, model: Any) -> PretrainedConfig | None:
-    """Turn off all dropout but the adapter's if the stage asks for it, and then return the model's original config."""
-    if not config.disables_dropout:
-        return None
-    original_config = turn_off_dropout(model)
-    if config.lora.enabled:
-        set_dropout(model, config.lora.dropout)
-    return original_config
-
-
-def _first_engine(
-    config: SupervisedConfig, model: nn.Module, dtype: torch.dtype, run: Run, checkpoint: Path | None
-) -> Engine:
-    """Create the engine that training starts with. Its parameter groups match those of the checkpoint."""
-    steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
-    with memory_phase(LOADING):
-        engine = _new_engine(config, model, dtype, run, steps)
-    engine.module.train()
-    return engine
-
-
-def _new_engine(
-    config: SupervisedConfig, model: nn.Module, dtype: torch.dtype, run: Run, steps: Mapping[str, int] | None
-) -> Engine:
-    """steps: See `param_groups`."""
-    groups = param_groups(model, config.optim.weight_decay, steps)
-    recomputation = planned_recomputation(config.model.gradient_checkpointing)
-    return make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks, recomputation)
 
 
 def _record_start(state: LoopState, objective: Objective, engine: Engine) -> None:
@@ -337,7 +295,7 @@ def lisa_blocks(config: SupervisedConfig, model: nn.Module, step: int) -> list[i
     return lisa_draw(num_blocks, settings.lisa_layers, config.train.seed, step // settings.lisa_interval)
 
 
-def redraw_lisa(engine: Engine, step: int, config: SupervisedConfig, dtype: torch.dtype, run: Run) -> Engine:
+def redraw_lisa(engine: Engine, step: int, config: SupervisedConfig, run: Run[TrainingConfig]) -> Engine:
     """Return the engine for a step: a new one if LISA samples other blocks for it.
 
     Changing `requires_grad` alone would not stop the optimizer from updating the old blocks.
@@ -349,8 +307,7 @@ def redraw_lisa(engine: Engine, step: int, config: SupervisedConfig, dtype: torc
     optimizer_state = zero_state.hold_state(engine)
     engine.destroy()
     lisa_apply(plain_model(model), blocks)
-    engine = _new_engine(config, model, dtype, run, optimizer_state.steps)
+    engine = new_engine(model, config.optim, optimizer_state.steps, run)
     zero_state.restore_state(engine, optimizer_state)
-    model.train()
     run.say(f"step {step}: LISA trains blocks {blocks}")
     return engine

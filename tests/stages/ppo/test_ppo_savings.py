@@ -23,6 +23,7 @@ from rlhf_cli.stages.ppo.rollout import num_replacements
 from rlhf_cli.stages.ppo.update import Updater, mini_batches
 from rlhf_cli.training.rl.generation import deal_requests
 from rlhf_cli.training.rl.passes import ForwardPasses
+from rlhf_cli.training.rl.sharing import choose_batching
 from rlhf_cli.training.run.model.end_tokens import EndTokens
 from tests.support.dist_cases import first_moments
 from tests.support.own_objectives import write_objectives
@@ -75,7 +76,7 @@ def engine_logprobs(row):
 
 
 def models_of(policy, reference, config, ranks, dtype):
-    return SimpleNamespace(
+    models = SimpleNamespace(
         config=config,
         policy=engine_of(policy, config, ranks),
         critic=None,
@@ -89,10 +90,11 @@ def models_of(policy, reference, config, ranks, dtype):
             ranks=ranks,
             say=print,
             detail=print,
-            update_manifest=dict,
             raise_if_stop_requested=lambda: None,
         ),
     )
+    models.batching = choose_batching(models.run, {"policy": models.policy}, models.reference)
+    return models
 
 
 def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False, **options):

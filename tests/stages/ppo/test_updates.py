@@ -21,9 +21,9 @@ from torch.nn import functional
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.distributed.engine import Engine, gathered_state_dict
-from rlhf_cli.distributed.layout_probes import why_not_shared
 from rlhf_cli.distributed.process import StopListener
 from rlhf_cli.distributed.ranks import Ranks
+from rlhf_cli.models.layout.probes import why_not_shared
 from rlhf_cli.options.schedule import learning_rate
 from rlhf_cli.options.schema import PpoConfig, RaftConfig, build
 from rlhf_cli.stages.ppo.batch import RolloutBatch

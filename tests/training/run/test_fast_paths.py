@@ -11,13 +11,13 @@ import torch
 from rlhf_cli import cli
 from rlhf_cli.commands.report.page import write_report
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.distributed.compiled.probe import wants_compiling
 from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
 from rlhf_cli.distributed.process import ProcessExit, rank_log, write_record
 from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.launch.launcher import JobStart, job_result
 from rlhf_cli.launch.layout import Layout
+from rlhf_cli.models.compiled.probe import wants_compiling
 from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.kernel_checks import Heads

@@ -12,9 +12,9 @@ from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.prompts.sequence import image_prompts, prompt_lengths
-from rlhf_cli.distributed.layout_probes import Call, decoder_output
-from rlhf_cli.distributed.ranks import Ranks, gather_objects
+from rlhf_cli.distributed.ranks import Ranks, first_problem
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
+from rlhf_cli.models.layout.probes import Call, decoder_output
 from rlhf_cli.models.vision.features import CACHE_BYTES
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import image_input_error
@@ -139,5 +139,5 @@ def check_image_inputs(model: nn.Module, call: Call, ranks: Ranks) -> None:
     if (vision := vision_of(model)) is None:
         return
     own = image_input_error(model, vision.processor, partial(decoder_output, model, call), ranks.device)
-    if error := next(filter(None, gather_objects(own)), None):
+    if error := first_problem(own):
         raise ModelError(error)

@@ -1,31 +1,26 @@
-"""Build the model of a supervised stage from its config."""
+"""What the model of a supervised stage starts from, and what the stage changes in it."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
-from transformers import PretrainedConfig
+from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.common.presence import is_dir
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
-from rlhf_cli.distributed.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import context_length, grow_vocab_size
 from rlhf_cli.models.heads import reward_head
-from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.internals.of_transformers import set_commit_hash
 from rlhf_cli.models.load import make_config, new_model, resolve_dtype
-from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.models.router import enable_router_loss, router_loss_coef
-from rlhf_cli.models.trainable import count_parameters
-from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.models.router import router_loss_coef
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
-from rlhf_cli.training.run.model.start import Start, find_start, load_base, make_trainable, policy_config
+from rlhf_cli.training.run.model.prepare import ModelSpec
+from rlhf_cli.training.run.model.start import Start, find_start, load_base, policy_config
 from rlhf_cli.training.run.model.stored_head import check_start, keep_score_scale
 from rlhf_cli.training.run.model.untrained_tokens import train_new_tokens, train_untrained_tokens
 from rlhf_cli.training.run.session import Run
@@ -60,20 +55,15 @@ def model_start(config: SupervisedConfig) -> Start:
     return find_start(config.model.path, config.model.revision, *config.start_kinds)
 
 
-def model_path(config: SupervisedConfig) -> str:
-    """Directory or Hub id of the full weights to start from."""
-    return model_start(config).path
-
-
-def build_model(
+def model_spec(
     config: SupervisedConfig,
     bundle: TokenizerBundle,
     rows: TokenRows | ComparisonRows | None,
     labels: tuple[str, ...] | None,
     run: Run,
     checkpoint: Path | None,
-) -> nn.Module:
-    """Build the model with its adapters and with `requires_grad` set, ready for the engine.
+) -> ModelSpec:
+    """Describe the stage's model for `prepare_trained`.
 
     Args:
         rows: The training data; None if the model is only saved.
@@ -83,46 +73,47 @@ def build_model(
     settings = config.model
     device = run.ranks.device
     dtype = resolve_dtype(settings.dtype, device)
-    model: Any
-    if checkpoint is not None and is_dir(checkpoint / WEIGHTS):
+    is_in_checkpoint = checkpoint is not None and is_dir(checkpoint / WEIGHTS)
+    if checkpoint is not None and is_in_checkpoint:
         start = Start(str(checkpoint / WEIGHTS / "model")).resuming(checkpoint, OPTIMIZER)
-        model = load_base(config, start, dtype, device, None, config.HAS_SCORE_HEAD, labels)
-        _point_to_base(model.config, config)
-    elif settings.init == "scratch":
-        start = Start("")
-        model = _random_model(config, bundle, labels, dtype)
     else:
-        start = model_start(config).resuming(checkpoint, OPTIMIZER)
-        model = load_base(config, start, dtype, device, len(bundle.tokenizer), config.HAS_SCORE_HEAD, labels)
-        if config.HAS_SCORE_HEAD and checkpoint is None:
-            _say_stored_head(config, run)
+        start = Start("") if settings.init == "scratch" else model_start(config).resuming(checkpoint, OPTIMIZER)
 
-    if config.HAS_SCORE_HEAD and settings.init != "scratch":
+    def load() -> PreTrainedModel:
+        if is_in_checkpoint:
+            model = load_base(config, start, dtype, device, None, config.HAS_SCORE_HEAD, labels)
+            _point_to_base(model.config, config)
+        elif settings.init == "scratch":
+            model = _random_model(config, bundle, labels, dtype)
+        else:
+            model = load_base(config, start, dtype, device, len(bundle.tokenizer), config.HAS_SCORE_HEAD, labels)
+        if config.HAS_SCORE_HEAD and settings.init != "scratch":
+            if checkpoint is None and (
+                about := reward_head.describe_stored_head(str(settings.path), settings.revision)
+            ):
+                run.say(f"head: {about}")
+            if rows is not None:
+                check_start(settings, model.config)  # the files of a Hub model show its head only now
+            keep_score_scale(settings, model.config, run)
+        if config.has_pooled_head:
+            reward_head.use_pooled_head(model, config.train.seed)
         if rows is not None:
-            check_start(settings, model.config)  # the files of a Hub model show its head only now
-        keep_score_scale(settings, model.config, run)
-    if config.has_pooled_head:
-        reward_head.use_pooled_head(model, config.train.seed)
-    if rows is not None:
-        check_rows(model.config, config.data)
-    if settings.gradient_checkpointing:
-        enable_gradient_checkpointing(model, settings.recomputed_fraction)
-    model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
-    if config.lora.enabled and bundle.new_tokens:
-        train_new_tokens(model, settings.tokenizer.extra_tokens, bundle.tokenizer)
-    if not config.HAS_SCORE_HEAD:
-        train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
-    _extend_forward(model, config, bundle, run)
+            check_rows(model.config, config.data)
+        return model
 
-    trainable, total = count_parameters(model)
-    precision = str(dtype).removeprefix("torch.")
-    run.say(f"model: {trainable:,} of {total:,} parameters are trained ({trainable / total:.2%}), {precision}")
-    return model
+    def train_token_rows(model: nn.Module) -> None:
+        if config.lora.enabled and bundle.new_tokens:
+            train_new_tokens(model, settings.tokenizer.extra_tokens, bundle.tokenizer)
+        if not config.HAS_SCORE_HEAD:
+            train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
+
+    resumed = checkpoint and checkpoint / OPTIMIZER
+    return ModelSpec("model", start, load, train_token_rows, resumed, config.HAS_SCORE_HEAD, bundle.new_tokens > 0)
 
 
 def _random_model(
     config: SupervisedConfig, bundle: TokenizerBundle, labels: tuple[str, ...] | None, dtype: torch.dtype
-) -> nn.Module:
+) -> PreTrainedModel:
     """Create the model of model.init=scratch."""
     attention = config.model.attn_implementation
     kernel = None if attention == "auto" else attention
@@ -137,24 +128,6 @@ def _point_to_base(architecture: PretrainedConfig, config: SupervisedConfig) -> 
     base = Start("") if config.model.init == "scratch" else model_start(config)
     architecture.name_or_path = base.path
     set_commit_hash(architecture, base.revision)
-
-
-def _extend_forward(model: Any, config: SupervisedConfig, bundle: TokenizerBundle, run: Run) -> None:
-    """Add tiled MLPs, the router loss, the stage's output and image inputs to the forward pass, where they apply."""
-    settings = config.model
-    if settings.tiled_mlp:
-        enable_tiled_mlp(model)
-    enable_router_loss(model, settings.router_aux_loss_coef, run.say)
-    if config.HAS_SCORE_HEAD:
-        reward_head.enable_scores(model)
-    else:
-        enable_loss(model)
-    enable_images(model, bundle.used_processor, settings.train_vision != "none")
-
-
-def _say_stored_head(config: SupervisedConfig, run: Run) -> None:
-    if about := reward_head.describe_stored_head(str(config.model.path), config.model.revision):
-        run.say(f"head: {about}")
 
 
 def check_rows(architecture: PretrainedConfig, data: TokenSourceConfig, key: str = "data") -> None:

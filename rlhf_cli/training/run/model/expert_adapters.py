@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.engine import full_shape
-from rlhf_cli.distributed.ranks import gather_objects
+from rlhf_cli.distributed.ranks import first_problem
 from rlhf_cli.errors import message
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.load import resolve_dtype
@@ -42,7 +42,7 @@ def factor_if_all_agree(model: nn.Module, reason: str | None, run: Run[Any]) -> 
     wrappers = _wanted(model, run)
     if not wrappers:
         return
-    if reason := next(filter(None, gather_objects(reason)), None):
+    if reason := first_problem(reason):
         text = f"lora.factored_experts: the grouped products {reason}, so the experts' weights are rebuilt in each pass"
         notify("slow_path", text)
         return

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.distributed.compiled.sites import Check, Input
+from rlhf_cli.models.compiled.replacements import Check, Input
 from rlhf_cli.ops.logprobs import PLAIN, HeadKernels, LogitTransform, chunk_rows, linear_cross_entropy, linear_logprobs
 from rlhf_cli.ops.sampling import draw_tokens, log_partition, row_keys, token_hashes
 from rlhf_cli.options.schema import SamplingConfig

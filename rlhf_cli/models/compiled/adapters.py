@@ -11,8 +11,8 @@ from typing import Any
 from peft.tuners.lora import Linear as LoraLinear
 from torch import Tensor, nn
 
-from rlhf_cli.distributed.compiled.sites import SAMPLE_WIDTH, Check, Input, Site
 from rlhf_cli.models import architecture
+from rlhf_cli.models.compiled.replacements import SAMPLE_WIDTH, Check, Input, Replacement
 from rlhf_cli.models.lora.adapter import ADAPTER_NAME
 from rlhf_cli.ops import low_rank, onednn
 
@@ -20,11 +20,11 @@ SAMPLE_RANK = 8
 SAMPLE_SCALE = 1.5
 
 
-def adapter_sites(model: nn.Module) -> list[Site]:
+def adapter_replacements(model: nn.Module) -> list[Replacement]:
     """The layers with a plain adapter on a frozen, unquantized weight."""
     head = architecture.head(model)
     layers = [layer for layer in architecture.text_modules(model).values() if layer is not head and _is_plain(layer)]
-    return [Site("adapters", layer, "forward", _forward, [_check(layer)]) for layer in layers]
+    return [Replacement("adapters", layer, "forward", _forward, [_check(layer)]) for layer in layers]
 
 
 def _is_plain(layer: Any) -> bool:

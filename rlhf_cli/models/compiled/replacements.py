@@ -16,10 +16,10 @@ from typing import Any, NamedTuple, get_args
 import torch
 from torch import Tensor, nn
 
-from rlhf_cli.distributed.compiled import forwards
-from rlhf_cli.distributed.compiled.forwards import ROPE, Method, Projections
-from rlhf_cli.distributed.tiled_mlp import UNTILED
 from rlhf_cli.models import architecture
+from rlhf_cli.models.compiled import forwards
+from rlhf_cli.models.compiled.forwards import ROPE, Method, Projections
+from rlhf_cli.models.dense_mlps import UNTILED
 from rlhf_cli.models.internals.of_torch import copy_without_hooks
 from rlhf_cli.models.internals.of_transformers import GATE_METHOD
 from rlhf_cli.ops import fused, onednn
@@ -52,7 +52,7 @@ class Check(NamedTuple):
     compiled: Method
 
 
-class Site(NamedTuple):
+class Replacement(NamedTuple):
     """A method of a module and its replacement. part: what the user is told is compiled."""
 
     part: str
@@ -74,7 +74,7 @@ class RopeCall(NamedTuple):
     options: tuple[tuple[str, Any], ...]
 
 
-def find_sites(model: nn.Module, run_model: Callable[[], Any]) -> list[Site]:
+def find_replacements(model: nn.Module, run_model: Callable[[], Any]) -> list[Replacement]:
     """The replaceable methods of a language model. `run_model` makes one forward pass, which shows their inputs."""
     modules = [module for module in architecture.text_modules(model).values() if _is_unchanged(module)]
     seen: dict[nn.Module, Seen] = {}
@@ -94,14 +94,18 @@ def find_sites(model: nn.Module, run_model: Callable[[], Any]) -> list[Site]:
             stack.callback(delattr, module, "forward")
         run_model()
     with torch.no_grad():
-        sites = [find(*found) for find in (_norm_site, _mlp_site, _experts_site) for found in seen.items()]
-        sites += [_rope_site(module, calls) for module, calls in rope_calls.items()]
-    return [site for site in sites if site is not None]
+        replacements = [
+            find(*found)
+            for find in (_norm_replacement, _mlp_replacement, _experts_replacement)
+            for found in seen.items()
+        ]
+        replacements += [_rope_replacement(module, calls) for module, calls in rope_calls.items()]
+    return [replacement for replacement in replacements if replacement is not None]
 
 
-def linear_sites(model: nn.Module, device: torch.device) -> list[Site]:
+def linear_replacements(model: nn.Module, device: torch.device) -> list[Replacement]:
     """The plain linear layers whose products are faster through oneDNN."""
-    sites = []
+    replacements = []
     for layer in architecture.text_modules(model).values():
         if type(layer) is not nn.Linear or "forward" in vars(layer):
             continue
@@ -110,8 +114,8 @@ def linear_sites(model: nn.Module, device: torch.device) -> list[Site]:
             shapes = ((1, None, shape[1]), shape, *([] if layer.bias is None else [shape[:1]]))
             inputs = tuple(Input(size, torch.float32) for size in shapes)
             check = Check((onednn.linear, inputs), inputs, nn.functional.linear, onednn.linear)
-            sites.append(Site("linear layers", layer, "forward", forwards.linear_forward, [check]))
-    return sites
+            replacements.append(Replacement("linear layers", layer, "forward", forwards.linear_forward, [check]))
+    return replacements
 
 
 def as_list(output: Tensor | Sequence[Tensor]) -> list[Tensor]:
@@ -153,7 +157,7 @@ def _stand_in(module: nn.Module, **attributes: Any) -> nn.Module:
 # --- norms
 
 
-def _norm_site(norm: nn.Module, seen: Seen) -> Site | None:
+def _norm_replacement(norm: nn.Module, seen: Seen) -> Replacement | None:
     weight = dict(norm.named_parameters(recurse=False)).get("weight")
     eps = getattr(norm, "variance_epsilon", getattr(norm, "eps", None))
     if not type(norm).__name__.endswith("RMSNorm") or not _has_one_input(norm) or weight is None or eps is None:
@@ -173,14 +177,14 @@ def _norm_site(norm: nn.Module, seen: Seen) -> Site | None:
         if _is_same(fused.norm_formula(*sample, eps, adds_one, rounds_first), expected):
             inputs = (Input((1, None, *shape), dtype), Input(shape, weight.dtype, weight.requires_grad))
             check = Check((form, inputs), inputs, plain, partial(fused.rms_norm, form=form))
-            return Site("norms", norm, "forward", forwards.norm_forward(form), [check])
+            return Replacement("norms", norm, "forward", forwards.norm_forward(form), [check])
     return None
 
 
 # --- gated activations
 
 
-def _mlp_site(mlp: nn.Module, seen: Seen) -> Site | None:
+def _mlp_replacement(mlp: nn.Module, seen: Seen) -> Replacement | None:
     if not type(mlp).__name__.endswith("MLP") or not _has_one_input(mlp):
         return None
     weighted = {name for name, child in mlp.named_children() if list(child.parameters())}
@@ -202,10 +206,10 @@ def _mlp_site(mlp: nn.Module, seen: Seen) -> Site | None:
         return None
     check = _gate_check(activation, getattr(mlp, names.down).in_features, seen.dtype, names.up is None)
     name = UNTILED if UNTILED in vars(mlp) else "forward"
-    return Site("MLP activations", mlp, name, forwards.mlp_forward(names, activation), [check])
+    return Replacement("MLP activations", mlp, name, forwards.mlp_forward(names, activation), [check])
 
 
-def _experts_site(experts: Any, seen: Seen) -> Site | None:
+def _experts_replacement(experts: Any, seen: Seen) -> Replacement | None:
     shape = seen.shapes.get("down_proj")
     if shape is None or not hasattr(type(experts), GATE_METHOD) or not getattr(experts, "has_gate", False):
         return None
@@ -215,7 +219,7 @@ def _experts_site(experts: Any, seen: Seen) -> Site | None:
     if activation is None:
         return None
     check = _gate_check(activation, width, seen.dtype, in_halves=True)
-    return Site("MLP activations", experts, GATE_METHOD, forwards.experts_gate(activation), [check])
+    return Replacement("MLP activations", experts, GATE_METHOD, forwards.experts_gate(activation), [check])
 
 
 def _find_activation(plain: Method, formula: Method, width: int, dtype: torch.dtype) -> fused.Activation | None:
@@ -282,7 +286,7 @@ def _describe_rope(args: Sequence[Any], kwargs: dict[str, Any]) -> RopeCall | No
     return RopeCall(tuple(inputs), tuple(kwargs.items()))
 
 
-def _rope_site(attention: nn.Module, calls: Sequence[RopeCall | None]) -> Site | None:
+def _rope_replacement(attention: nn.Module, calls: Sequence[RopeCall | None]) -> Replacement | None:
     forward: Any = type(attention).forward
     checks = []
     for call in calls:
@@ -296,7 +300,7 @@ def _rope_site(attention: nn.Module, calls: Sequence[RopeCall | None]) -> Site |
             return None
         checks.append(Check(call, call.inputs, plain, partial(forwards.apply_rope, **options)))
     method = forwards.with_rope(forward, forwards.apply_rope)
-    return Site("RoPE", attention, "forward", method, checks) if checks else None
+    return Replacement("RoPE", attention, "forward", method, checks) if checks else None
 
 
 def _samples(inputs: Sequence[Input]) -> Iterator[Tensor]:

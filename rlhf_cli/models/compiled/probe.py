@@ -1,6 +1,6 @@
 """Build the compiled kernels of a model, compare them with the plain code on its device, and install them.
 
-Compilation applies to the trained models and to the reference or teacher, and to decoding only in CUDA graphs. Reward
+Compilation applies to every policy, critic, reference and teacher, and to decoding only in CUDA graphs. Reward
 sources and vision towers run uncompiled. A layer is replaced only if it computes exactly our formula, so LayerNorm,
 remote code and the RoPE of gpt-oss, DeepSeek-V3 and Llama 4 keep their own code. The softmax is not fused in
 `rlhf distill`, or with an adapter on the head. The dry run plans memory for the uncompiled model, which needs more.
@@ -19,12 +19,11 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.distributed.compiled.adapters import adapter_sites
-from rlhf_cli.distributed.compiled.forwards import Method, suspendable
-from rlhf_cli.distributed.compiled.head import has_wide_products, head_checks, sampling_check
-from rlhf_cli.distributed.compiled.sites import Check, Site, as_list, find_sites, linear_sites
-from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models import architecture
+from rlhf_cli.models.compiled.adapters import adapter_replacements
+from rlhf_cli.models.compiled.forwards import Method, suspendable
+from rlhf_cli.models.compiled.head import has_wide_products, head_checks, sampling_check
+from rlhf_cli.models.compiled.replacements import Check, Replacement, as_list, find_replacements, linear_replacements
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.node.compilers import missing_build_tools
@@ -39,6 +38,8 @@ PROBE_TOKENS = 7
 TOLERANCE = 1e-5
 LOW_PRECISION_TOLERANCE = 0.02
 
+Agree = Callable[[str | None], str | None]  # turns the problem of this rank, if any, into that of all ranks
+
 log = logging.getLogger(__name__)
 
 
@@ -50,40 +51,34 @@ def wants_compiling(setting: bool | None, device: torch.device) -> bool:
 def compile_model(
     model: nn.Module,
     call: Callable[..., Any],
-    setting: bool | None,
-    ranks: Ranks,
+    device: torch.device,
     say: Callable[[str], None],
     name: str = "model",
     twin: nn.Module | None = None,
+    agree: Agree = lambda problem: problem,
 ) -> bool:
-    """Make a model use compiled kernels, unless they fail on any rank. All ranks call it.
+    """Make a model use compiled kernels, unless they fail. Returns whether it does.
 
     Args:
         call: The model after enable_loss or enable_scores, or its engine's forward.
-        setting: model.compile.
         say: Gets a line about what is compiled.
         twin: The model's modules without ZeRO-3's hooks, whose layers get the same kernels.
-
-    Returns:
-        Whether the model now uses them.
     """
-    if not wants_compiling(setting, ranks.device):
-        return False
-    sites = find_sites(model, partial(_run_once, model, call, ranks.device))
-    sites += linear_sites(model, ranks.device) + adapter_sites(model)
-    checks = [(site.part, check) for site in sites for check in site.checks]
+    replacements = find_replacements(model, partial(_run_once, model, call, device))
+    replacements += linear_replacements(model, device) + adapter_replacements(model)
+    checks = [(replacement.part, check) for replacement in replacements for check in replacement.checks]
     kernels = HeadKernels(compiled=True)
-    checks += _head_checks(model, kernels, ranks.device)
+    checks += _head_checks(model, kernels, device)
     if not checks:
         say(f"{name}: has no layers that model.compile supports")
         return False
-    if (problem := _agreed_problem(checks, ranks.device)) is not None:
+    if (problem := agree(_first_problem(checks, device))) is not None:
         notify("slow_path", f"the {name} runs uncompiled, because {problem}; model.compile=false skips the attempt")
         return False
-    _install(sites, model, model if twin is None else twin)
-    if any(has_wide_products(head.weight.dtype, ranks.device) for head in fused_heads(model)):
+    _install(replacements, model, model if twin is None else twin)
+    if any(has_wide_products(head.weight.dtype, device) for head in fused_heads(model)):
         wide = kernels._replace(wide_products=True)
-        if (problem := _agreed_problem(_head_checks(model, wide, ranks.device), ranks.device)) is None:
+        if (problem := agree(_first_problem(_head_checks(model, wide, device), device))) is None:
             kernels = wide
         else:
             notify("slow_path", f"the {name}'s logits are rounded to its dtype, because with fp32 products {problem}")
@@ -92,18 +87,18 @@ def compile_model(
     return True
 
 
-def _install(sites: Sequence[Site], model: nn.Module, twin: nn.Module) -> None:
+def _install(replacements: Sequence[Replacement], model: nn.Module, twin: nn.Module) -> None:
     names = {module: name for name, module in model.named_modules()}
-    for site in sites:
-        method = suspendable(site.method, getattr(site.module, site.name).__func__)
-        for module in {site.module, twin.get_submodule(names[site.module])}:
-            setattr(module, site.name, MethodType(method, module))
+    for replacement in replacements:
+        method = suspendable(replacement.method, getattr(replacement.module, replacement.name).__func__)
+        for module in {replacement.module, twin.get_submodule(names[replacement.module])}:
+            setattr(module, replacement.name, MethodType(method, module))
 
 
-def compile_sampling(model: nn.Module, device: torch.device) -> None:
-    """Make the built-in engine sample from a model with compiled kernels, unless they fail. All ranks call it."""
+def compile_sampling(model: nn.Module, device: torch.device, agree: Agree = lambda problem: problem) -> None:
+    """Make the built-in engine sample from a model with compiled kernels, unless they fail."""
     check = sampling_check(architecture.vocab_size(model), device)
-    if (problem := _agreed_problem([("sampling", check)], device)) is None:
+    if (problem := agree(_first_problem([("sampling", check)], device))) is None:
         setattr(architecture.plain_model(model), COMPILED, True)
     else:
         notify("slow_path", f"the policy samples uncompiled, because {problem}; model.compile=false skips the attempt")
@@ -127,12 +122,8 @@ def _run_once(model: nn.Module, call: Callable[..., Any], device: torch.device) 
     model.train(was_training)
 
 
-def _agreed_problem(checks: Sequence[tuple[str, Check]], device: torch.device) -> str | None:
-    """The first failure on any rank. Each check comes with the name of its part."""
-    return next(filter(None, gather_objects(_first_problem(checks, device))), None)
-
-
 def _first_problem(checks: Sequence[tuple[str, Check]], device: torch.device) -> str | None:
+    """The first failure. Each check comes with the name of its part."""
     for part, check in {check.key: (part, check) for part, check in checks}.values():
         inputs = _random_inputs(check, device)
         try:

@@ -2,6 +2,7 @@
 
 A model qualifies by what it does, not by its name: its architecture must allow the layout
 (models/layout/row_layout.py), and on a small batch its hidden states must be those of plain padded rows.
+A probe calls the model equally often on every rank; training/run/model/attention.py decides by its result.
 
 Shapes: N probed tokens, H width.
 """
@@ -17,12 +18,11 @@ from torch import Tensor, nn
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models import architecture, long_rope, router
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
-from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
+from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.vision.inputs import has_bidirectional_images, vision_of
 
@@ -48,11 +48,6 @@ class Row(NamedTuple):
     is_probed: Tensor
 
 
-def sharing_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
-    """`why_not_shared`, the same on every rank. All ranks call it."""
-    return _first(why_not_shared(model, call, ranks.device))
-
-
 def why_not_shared(model: nn.Module, call: Call, device: torch.device) -> str | None:
     """Why sharing prompts would change a model's results; None if it does not, and the model is then ready for it."""
     if (reason := why_no_layout(model)) is not None:
@@ -74,11 +69,6 @@ def why_not_shared(model: nn.Module, call: Call, device: torch.device) -> str | 
     return reason
 
 
-def documents_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
-    """`why_not_by_document`, the same on every rank. All ranks call it."""
-    return _first(why_not_by_document(model, call, ranks.device))
-
-
 def why_not_by_document(model: nn.Module, call: Call, device: torch.device) -> str | None:
     """Why the layout `Documents` would change the results of a model that `why_no_layout` accepts; None if not."""
     probe = _Probe(model, call, device, SPLIT_GROUPS)
@@ -88,13 +78,11 @@ def why_not_by_document(model: nn.Module, call: Call, device: torch.device) -> s
     return probe.verdict(layout, hidden[row.is_probed], "when each document attends to itself")
 
 
-def packing_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
-    """Why the documents of a packed row would affect each other, with the model's present layout. All ranks call it."""
-    return _first(_probe_packing(model, call, ranks.device))
+def why_documents_mix(model: nn.Module, call: Call, device: torch.device) -> str | None:
+    """Why the documents of a packed row affect each other with the model's present layout; None if they do not.
 
-
-def _probe_packing(model: nn.Module, call: Call, device: torch.device) -> str | None:
-    """Reverse the order of the documents. Both passes have the same shapes and tokens, so they also round alike."""
+    The probe reverses their order. Both passes have the same shapes and tokens, so they also round alike.
+    """
     documents = torch.from_numpy(np.random.default_rng(0).integers(*_ordinary_ids(model), PACKED_SHAPE)).to(device)
     position_ids = torch.arange(documents.numel(), device=device)[None] % documents.shape[1]
 
@@ -113,20 +101,8 @@ def _probe_packing(model: nn.Module, call: Call, device: torch.device) -> str | 
     return None
 
 
-def require_splitting(model: nn.Module, call: Call, ranks: Ranks, name: str = "model") -> None:
-    """With sequence parallelism, make a model ready for it. All ranks call it.
-
-    Raises:
-        ModelError: On all ranks, if splitting rows would change the model's results.
-    """
-    if ranks.sequence is None:
-        return
-    reason = why_not_split(model) or _first(_probe_splitting(model, call, ranks.device, ranks.sequence))
-    if reason is not None:
-        raise split_error(name, reason)
-
-
-def _probe_splitting(model: nn.Module, call: Call, device: torch.device, group: SequenceGroup) -> str | None:
+def why_shards_differ(model: nn.Module, call: Call, device: torch.device, group: SequenceGroup) -> str | None:
+    """Why splitting rows over a group would change the results of a model that `why_not_split` accepts; None if not."""
     probe = _Probe(model, call, device, SPLIT_GROUPS)
     row = probe.flat_row()
     shard = Shard(group, {"input_ids": row.input_ids, "position_ids": row.position_ids})
@@ -143,10 +119,6 @@ def _ordinary_ids(model: nn.Module) -> tuple[int, int]:
     """A range of ids. Special tokens, such as image placeholders, are usually at the ends of the vocabulary."""
     low = architecture.vocab_size(model) // 4
     return low, architecture.vocab_size(model) - low
-
-
-def _first(reason: str | None) -> str | None:
-    return next((found for found in gather_objects(reason) if found is not None), None)
 
 
 @torch.no_grad()
