@@ -40,6 +40,8 @@ from rlhf_cli.distributed.device import device_or_cpu
 from rlhf_cli.distributed.process import LogFormatter, StopRequested
 from rlhf_cli.environment.runner import EpisodeRunner, open_episodes
 from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError
+from rlhf_cli.models.compiled.forwards import using_kernels
+from rlhf_cli.models.compiled.probe import compile_for_inference
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.policy import Policy, open_policy, open_processor, open_tokenizer
 from rlhf_cli.models.vision.inputs import enable_images
@@ -211,6 +213,7 @@ def open_all(config: ChatConfig, places: Sequence[str]) -> tuple[list[Speaker], 
             processor_kwargs=config.processor_kwargs,
         )
         policy = open_policy(settings, config, device)
+        compile_for_inference(policy.model, device)
         encoder, lead = make_encoder(policy.tokenizer), response_format(policy.tokenizer, policy.template).lead
         colour = COLOURS[number % len(COLOURS)]
         speaker = Speaker(name, colour, policy, encoder, lead, open_processor(settings), settings, config)
@@ -315,7 +318,7 @@ class Talk:
 
         Raises RlhfError for what cannot be answered, if no person is there to go on.
         """
-        with interruptible(self.has_person) as interrupted:
+        with interruptible(self.has_person) as interrupted, using_kernels(compiled=False):
             for speaker in self.speakers:
                 interrupted.clear()
                 with self.reporting_errors():

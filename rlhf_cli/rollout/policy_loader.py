@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import gc
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import Any
 
@@ -13,6 +14,8 @@ from torch import nn
 from rlhf_cli.data.render.templates import TemplateChoice
 from rlhf_cli.distributed.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.distributed.ranks import Ranks, gather_objects
+from rlhf_cli.models.compiled.forwards import using_kernels
+from rlhf_cli.models.compiled.probe import compile_for_inference
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
 from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
@@ -76,7 +79,13 @@ class PolicyLoader:
         """The unsharded model on this rank's device. It is kept until `release`."""
         if self._model is None:
             self._model = self._load(self.ranks.device)
+            compile_for_inference(self._model, self.ranks.device)
         return self._model
+
+    @contextmanager
+    def for_generation(self) -> Iterator[nn.Module]:
+        with using_kernels(compiled=False):  # as in training, only CUDA graphs switch them on
+            yield self.on_device()
 
     def on_cpu(self) -> nn.Module:
         """A new copy of the model in CPU memory."""

@@ -37,6 +37,7 @@ PROBE_TOKENS = 7
 # The largest accepted error of a result or gradient, relative to its norm. bf16 rounds to 0.4%, several times.
 TOLERANCE = 1e-5
 LOW_PRECISION_TOLERANCE = 0.02
+ADVICE = "fast_paths=false skips the attempt, and so does model.compile=false in training"
 
 Agree = Callable[[str | None], str | None]  # turns the problem of this rank, if any, into that of all ranks
 
@@ -73,7 +74,7 @@ def compile_model(
         say(f"{name}: has no layers that model.compile supports")
         return False
     if (problem := agree(_first_problem(checks, device))) is not None:
-        notify("slow_path", f"the {name} runs uncompiled, because {problem}; model.compile=false skips the attempt")
+        notify("slow_path", f"the {name} runs uncompiled, because {problem}; {ADVICE}")
         return False
     _install(replacements, model, model if twin is None else twin)
     if any(has_wide_products(head.weight.dtype, device) for head in fused_heads(model)):
@@ -101,7 +102,17 @@ def compile_sampling(model: nn.Module, device: torch.device, agree: Agree = lamb
     if (problem := agree(_first_problem([("sampling", check)], device))) is None:
         setattr(architecture.plain_model(model), COMPILED, True)
     else:
-        notify("slow_path", f"the policy samples uncompiled, because {problem}; model.compile=false skips the attempt")
+        notify("slow_path", f"the policy samples uncompiled, because {problem}; {ADVICE}")
+
+
+def compile_for_inference(model: nn.Module, device: torch.device) -> None:
+    """On a GPU, give a policy that is not trained the kernels that one in training generates with."""
+
+    def call(input_ids: Tensor, position_ids: Tensor, **_: Any) -> Any:
+        return model(input_ids=input_ids, position_ids=position_ids, use_cache=False)
+
+    if wants_compiling(None, device) and compile_model(model, call, device, log.info, "policy"):
+        compile_sampling(model, device)
 
 
 def _head_checks(model: nn.Module, kernels: HeadKernels, device: torch.device) -> list[tuple[str, Check]]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -159,7 +159,7 @@ def generate_responses(
             run.announce("loading the model")
             with long_work():
                 policy.on_device()
-            engine = BuiltinEngine(lambda: nullcontext(policy.on_device()), policy.tokenizer, settings.seed)
+            engine = BuiltinEngine(policy.for_generation, policy.tokenizer, settings.seed)
         file = stack.enter_context(open_to_append(folder / f"written_{ranks.rank}.jsonl"))
         progress = Progress(run, len(known), total, "response")
         failures: dict[int, str] = {}
