@@ -223,8 +223,8 @@ class Batch(NamedTuple):
     images: Images = ()
 
     def to(self, device: torch.device) -> Batch:
-        input_ids, position_ids, targets = (tensor.to(device, non_blocking=True) for tensor in self[:3])
-        return self._replace(input_ids=input_ids, position_ids=position_ids, targets=targets)
+        """Move the tokens. The forward pass reads the rest on the CPU first."""
+        return self._replace(input_ids=self.input_ids.to(device, non_blocking=True))
 
     @property
     def model_inputs(self) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from torch import nn
 
 from rlhf_cli.distributed import in_place
 from rlhf_cli.distributed.gradient_buffers import GradientBuffers
-from rlhf_cli.distributed.ranks import SAVING, Ranks, any_rank, memory_phase
+from rlhf_cli.distributed.ranks import SAVING, Ranks, any_rank, memory_phase, sum_over_ranks
 from rlhf_cli.distributed.recomputation import Recomputation
 from rlhf_cli.distributed.tiled_mlp import gather_once_for_all_tiles
 from rlhf_cli.errors import ConfigError, ModelError, Problem
@@ -126,11 +126,11 @@ class Engine:
             self._release_cpu_memory()
         self._has_gradients = True
 
-    def step(self, lr: float) -> float:
+    def step(self, lr: float) -> torch.Tensor:
         """Clip, update every parameter with this learning rate, and clear the gradient.
 
-        Returns the norm of the global gradient before clipping: infinite if the gradient was not finite, in which case
-        nothing was changed and `skipped` is set. With fp16 that is the loss scaler at work; otherwise something broke.
+        Returns the norm of the global gradient before clipping, for `read_step`. It is infinite if `skipped` is set,
+        and nothing was changed. With fp16 that is the loss scaler at work; otherwise something broke.
         """
         for group in self.inner.optimizer.param_groups:
             group["lr"] = lr
@@ -141,7 +141,8 @@ class Engine:
         self._has_gradients = False
         self._release_cpu_memory()
         self.skipped = not self.inner.was_step_applied()
-        return float("inf") if self.skipped else float(self.inner.get_global_grad_norm())
+        norm = torch.as_tensor(torch.inf if self.skipped else self.inner.get_global_grad_norm(), dtype=torch.float64)
+        return norm.detach().reshape(()).to(self.ranks.device, non_blocking=True)
 
     def _release_cpu_memory(self) -> None:
         """A step's model-sized buffers and the activations rarely fit into each other's freed memory."""
@@ -169,6 +170,15 @@ class Engine:
         gc.collect()
         if self.ranks.device.type == "cuda":
             torch.cuda.empty_cache()
+
+
+def read_step(
+    sums: Mapping[str, torch.Tensor], norms: Mapping[str, torch.Tensor]
+) -> tuple[dict[str, float], dict[str, float]]:
+    """Add up the scalars of all ranks, and read them with the gradient norms: a step's only wait."""
+    totals = sum_over_ranks(torch.stack(list(sums.values())))
+    values = torch.cat([totals.double(), torch.stack(list(norms.values()))]).tolist()
+    return dict(zip(sums, values[: len(sums)], strict=True)), dict(zip(norms, values[len(sums) :], strict=True))
 
 
 def make_engine(

@@ -1,7 +1,7 @@
 """Recompute only as many blocks as each training pass needs. The gradients do not depend on that number.
 
-All ranks follow the largest pass among them: a recomputed block gathers its weights again under ZeRO-3, and exchanges
-its tokens again under sequence parallelism.
+Under ZeRO-3, where a recomputed block gathers its weights again, all ranks follow the largest pass among them.
+Otherwise they need not ask each other: those that split the same rows have the same pass.
 
 ZeRO-3 prefetches from a trace of the modules in a forward and a backward pass, and after any deviation it needs another
 pass without prefetching to record a new one. Each number of recomputed blocks therefore has a coordinator of its own,
@@ -41,7 +41,9 @@ class Recomputation:
         num_tokens = inputs["input_ids"].numel()
         if (layout := inputs.get(LAYOUT)) is not None:
             num_tokens += layout.extra_tokens
-        count = num_recomputed_blocks(self.planned.fraction_for(max_over_ranks(num_tokens)), len(self._blocks))
+        if self._sharding is not None:
+            num_tokens = max_over_ranks(num_tokens)
+        count = num_recomputed_blocks(self.planned.fraction_for(num_tokens), len(self._blocks))
         recompute_first_blocks(self._blocks, count)
         if self._sharding is not None:
             if count not in self._coordinators:

@@ -65,7 +65,7 @@ def by_document(
         return nullcontext()
     if position_ids is None:
         position_ids = torch.arange(is_read.shape[1], device=is_read.device)
-    positions = position_ids.expand_as(is_read)
+    positions = position_ids.to(is_read.device, non_blocking=True).expand_as(is_read)
     documents = F.pad(positions.diff(dim=1) != 1, (1, 0)).cumsum(1)
     ends = (positions + 1 + int(predicts)) * is_read
     lengths = torch.zeros_like(ends).scatter_reduce_(1, documents, ends, "amax")

@@ -126,7 +126,9 @@ def record_router_loss(
         raise ModelError(
             f"{type(plain).__name__} does not return router logits for each token; set model.router_aux_loss_coef=0"
         )
-    starts = torch.zeros_like(reached) if position_ids is None else (position_ids == 0).expand_as(reached).clone()
+    starts = torch.zeros_like(reached)
+    if position_ids is not None:
+        starts.copy_(position_ids == 0, non_blocking=True)
     starts[:, 0] = True
     top_k = text_config(plain).num_experts_per_tok
     probabilities, chosen = (

@@ -67,9 +67,14 @@ class RankedPairs(NamedTuple):
     shares: Tensor
     num: int
 
+    def to(self, device: torch.device) -> RankedPairs:
+        return RankedPairs._make([*(part.to(device, non_blocking=True) for part in self[:-1]), self.num])
+
 
 def ranked_pairs(ranks: Tensor, prompt_ids: Tensor) -> RankedPairs:
     """List the pairs of different rank within each prompt. With K responses per prompt the work is Σ K², not N².
+
+    Call it with tensors on the CPU: the number of pairs depends on their values, so a GPU would be waited for.
 
     Args:
         ranks: Shape (N,). A smaller rank is better, and equal ranks make no pair.

@@ -39,3 +39,8 @@ def whiten(values: Tensor, keep_mask: Tensor, divisor: float, shift_mean: bool =
     if not shift_mean:
         whitened = whitened + mean
     return whitened.to(values.dtype).where(keep_mask, 0.0)
+
+
+def kept_indices(mask: Tensor, device: torch.device) -> Tensor:
+    """The flat indices (N,) of the kept positions, on `device`. Only a mask on the CPU takes no wait."""
+    return mask.flatten().nonzero()[:, 0].to(device, non_blocking=True)

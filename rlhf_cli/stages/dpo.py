@@ -173,16 +173,17 @@ class PreferenceLoss:
         Returns:
             The mean loss, the statistics of the rewards, and the means of the function's metrics, named loss/NAME.
         """
-        pairs = ranked_pairs(ranks, prompt_ids)
+        device = responses.rewards.device
+        pairs = ranked_pairs(ranks, prompt_ids).to(device)
         output = self._pair_losses(responses, pairs, beta)
         # Every rank must run the model's backward pass, even where its losses are constants or it has no pairs.
         losses = output.losses + responses.logprobs[:0].sum()
-        weights = torch.ones_like(ranks) if weights is None else weights
+        weights = (torch.ones_like(ranks) if weights is None else weights).to(device, non_blocking=True)
         losses = weights[pairs.better].to(losses) * losses
         loss, stats = mean_over_pairs(losses, responses.rewards, pairs)
         count = max(1, stats.num)
         if self.includes_sft:
-            best, _ = best_and_worst(ranks, prompt_ids)
+            best = best_and_worst(ranks, prompt_ids)[0].to(device, non_blocking=True)
             loss = loss - ((weights * best).to(loss.dtype) * responses.rewards).sum() / (beta * count)
         metrics = {f"loss/{name}": (pairs.weights * values).sum() / count for name, values in output.metrics.items()}
         return loss, stats, metrics
@@ -233,12 +234,13 @@ class PreferenceObjective(ImplicitRewardObjective):
     def loss(self, engine: Engine, rows: Sequence[int]) -> dict[str, Tensor]:
         batch = self.reader.collate(self.data.train, rows)
         responses = self._responses(engine, batch, "train")
-        ranks = batch.ranks.to(responses.rewards.device)
-        prompt_ids = batch.prompt_ids.to(responses.rewards.device)
-        weights = sequence_weights(self.data.train, rows).to(ranks.device)
-        loss, stats, loss_metrics = self.preference_loss(responses, ranks, prompt_ids, self.settings.beta, weights)
+        device = responses.rewards.device
+        weights = sequence_weights(self.data.train, rows).to(device, non_blocking=True)
+        loss, stats, loss_metrics = self.preference_loss(
+            responses, batch.ranks, batch.prompt_ids, self.settings.beta, weights
+        )
         loss_sum = loss * stats.num
-        best, worst = best_and_worst(ranks, prompt_ids)
+        best, worst = torch.stack(best_and_worst(batch.ranks, batch.prompt_ids)).to(device, non_blocking=True)
         if self.settings.sft_coef:
             mean_logprobs = weights * best * responses.logprobs / responses.lengths
             loss_sum = loss_sum - self.settings.sft_coef * mean_logprobs.sum()
@@ -263,8 +265,8 @@ class PreferenceObjective(ImplicitRewardObjective):
         logprobs = self.reader.logprobs(engine, batch)
         ref_logprobs = torch.zeros_like(logprobs)
         if self.reference:
-            ref_logprobs = self.reference[split][batch.sequences].to(logprobs.device)
-        lengths = torch.tensor(batch.counts, dtype=torch.int64, device=logprobs.device).clamp(min=1)
+            ref_logprobs = self.reference[split][batch.sequences].to(logprobs.device, non_blocking=True)
+        lengths = torch.tensor(batch.counts, dtype=torch.int64).clamp(min=1).to(logprobs.device, non_blocking=True)
         rewards = self.settings.beta * (logprobs - ref_logprobs)
         if self.preference_loss.averages_tokens:
             rewards = rewards / lengths

@@ -110,13 +110,13 @@ class FeedbackObjective(ImplicitRewardObjective):
         batch = self.reader.collate(self.data.train, rows)
         logprobs = self.reader.logprobs(engine, batch)
         rewards = self._rewards(logprobs, batch, "train")
-        is_desirable = batch.ranks.to(rewards.device) == DESIRABLE
+        is_desirable = batch.ranks.to(rewards.device, non_blocking=True) == DESIRABLE
         losses = self._losses(rewards, is_desirable, self._step_kl)
-        sums = {"loss": (sequence_weights(self.data.train, rows).to(losses) * losses).sum()}
+        sums = {"loss": (sequence_weights(self.data.train, rows).to(losses, non_blocking=True) * losses).sum()}
         for side, scale in self._metric_scales.items():
             is_side = is_desirable == (side == "chosen")
-            sums[f"rewards/{side}"] = scale * rewards[is_side].sum()
-            sums[f"logps/{side}"] = scale * logprobs[is_side].sum()
+            sums[f"rewards/{side}"] = scale * rewards.where(is_side, 0.0).sum()
+            sums[f"logps/{side}"] = scale * logprobs.where(is_side, 0.0).sum()
         if len(self._metric_scales) == 2:
             sums["rewards/margins"] = sums["rewards/chosen"] - sums["rewards/rejected"]
         return sums
@@ -127,7 +127,7 @@ class FeedbackObjective(ImplicitRewardObjective):
 
     def _rewards(self, logprobs: Tensor, batch: GroupBatch, split: str) -> Tensor:
         """Return the implicit rewards (S,) for the log-probabilities (S,) of a batch of the split "train" or "eval"."""
-        ref_logprobs = self.reference[split][batch.sequences].to(logprobs.device)
+        ref_logprobs = self.reference[split][batch.sequences].to(logprobs.device, non_blocking=True)
         return self.settings.beta * (logprobs - ref_logprobs)
 
     def _losses(self, rewards: Tensor, is_desirable: Tensor, kl: float) -> Tensor:

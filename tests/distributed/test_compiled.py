@@ -380,7 +380,7 @@ def test_zero3_trains_alike_and_generation_is_plain(ranks):
         for step in range(2):
             loss = engine.forward(**batch((2, 5 + ranks.rank), step))
             engine.backward(loss)
-            found += [loss.item(), engine.step(1e-3)]
+            found += [loss.item(), engine.step(1e-3).item()]
         return found
 
     with counting_kernels() as calls:

@@ -377,7 +377,7 @@ def test_zero3_holds_gradients_only_during_a_step(ranks):
         engine.backward(engine.forward(torch.ones(1, 512)).sum())
         engine.inner.empty_partition_cache()
         sizes.append(bytes_in_tensors())
-        assert engine.step(1e-3) == pytest.approx(2 * 512)
+        assert engine.step(1e-3).item() == pytest.approx(2 * 512)
         sizes.append(bytes_in_tensors())
     growth = np.array(sizes) - sizes[0]
     assert growth / (4 * 512 * 512) == pytest.approx([0, 1.5, 0, 1.5, 0], abs=0.05), growth

@@ -30,7 +30,7 @@ def test_only_the_steps_that_overflow_are_skipped(ranks, stage):
         overflows = step in (0, 3) and ranks.is_main
         for factor in (1e6 if overflows else 1 / 256, 1 / 256):
             engine.backward(factor * engine.forward(torch.ones(1, 8).half()).float().sum())
-        norms.append(engine.step(1e-3))
+        norms.append(engine.step(1e-3).item())
     assert norms == pytest.approx([float("inf"), 0.125, 0.125] * 2)
 
 

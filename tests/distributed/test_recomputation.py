@@ -1,4 +1,4 @@
-"""Each pass recomputes the blocks that the longest one among the ranks needs, and the gradients stay the same."""
+"""A pass recomputes the blocks that it needs, under ZeRO-3 on any rank, and the gradients stay the same."""
 
 from unittest import mock
 
@@ -20,7 +20,7 @@ from tests.support.tiny_models import small_config
 
 pytestmark = pytest.mark.distributed
 PLANNED = PlannedRecomputation(0.75, [PassLimit(6, 0.0), PassLimit(10, 0.25), PassLimit(14, 0.5)])
-# The tokens of each pass on two ranks, and the number of blocks that both must recompute.
+# The tokens of each pass on two ranks, and the number of blocks that the longer one must recompute.
 PASSES = [((20, 3), 3), ((4, 6), 0), ((2, 7), 1), ((14, 11), 2), ((5, 15), 3), ((10, 10), 1), ((3, 2), 0), ((9, 12), 2)]
 
 
@@ -70,7 +70,8 @@ def test_gradients_equal_those_without_recomputation(ranks, stage, lora):
     for _ in range(2):
         for lengths, num_recomputed in PASSES:
             loss = token_loss_sum(engine.forward, row_of(lengths[ranks.rank]))
-            assert backward_counting(engine, loss) == num_recomputed
+            own = sum(lengths[ranks.rank] > limit for limit in (6, 10, 14))
+            assert backward_counting(engine, loss) == (num_recomputed if stage == 3 else own)
         engine.step(0.0)
         assert_same_gradients(first_moments(engine), expected)
 

@@ -90,7 +90,7 @@ def one_step(engine: Engine, step: int, micro: int = 2, factor: float = 1.0) -> 
         engine.backward(part)
         loss += part.detach()
     norm = engine.step(LEARNING_RATES[step])
-    return float(sum_over_ranks(loss)), norm
+    return float(sum_over_ranks(loss)), norm.item()
 
 
 def weights(engine: Engine) -> dict[str, np.ndarray]:

@@ -11,7 +11,8 @@ Shapes: B sequences, T positions, N positions with a target, H width, V vocabula
 targets[b, t] is the token that position t must predict, IGNORED where none is. loss_sum: of all tokens, fp32 scalar.
 table (N, 1 + K): the log-probability of each target and, where it is one of the alternatives, of all of them (else 0).
 With `sequence_group=`, the ranks of that group divide the positions (models/layout/sequence_shard.py). For `images=`,
-see models/vision/inputs.py.
+see models/vision/inputs.py. Pass `targets` and `position_ids` on the CPU: the host reads the targets' places and the
+documents' borders from them, and would otherwise wait for the GPU.
 
 All are computed in the head module's own call, so that hooks which gather its weights (ZeRO-3) run as for logits. New
 forwards are bound methods of instances: a deep copy of the model gets its own.
@@ -54,6 +55,7 @@ from rlhf_cli.ops.logprobs import (
     linear_cross_entropy,
     linear_logprobs,
 )
+from rlhf_cli.ops.masks import kept_indices
 
 # Rows of the head's weight in one product. MKL on an AMD EPYC took a fifth less time than with all 49,152 at once.
 CPU_HEAD_BLOCK = 2048
@@ -145,21 +147,25 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         base = plain_model(self)
         # use_cache=False is part of the maths: with a cache, packed documents attend to each other.
         router = router_arguments(base)
+        device = kwargs["input_ids"].device
         all_kept = targets != IGNORED
-        own_frequencies = long_rope.by_document(base, kwargs.get("position_ids"), all_kept, predicts=True)
+        is_read = all_kept.to(device, non_blocking=True)
+        own_frequencies = long_rope.by_document(base, kwargs.get("position_ids"), is_read, predicts=True)
         with taking_images(self, kwargs) as inputs, own_frequencies:
             columns = own_columns(sequence_group, with_documents(self, inputs))
             targets = columns.cut(targets, IGNORED)
-            kept = targets != IGNORED
+            kept = kept_indices(targets != IGNORED, device)
+            targets = targets.to(device, non_blocking=True).flatten().index_select(0, kept)
             if how.path == "logits":
                 output = original(self, *args, **columns.inputs, **router, use_cache=False)
-                head, hidden = nn.Identity(), output.logits[kept]
+                head, hidden = nn.Identity(), output.logits
             else:
                 output = backbone(base)(*args, **columns.inputs, **router, use_cache=False)
-                head, hidden = base.get_output_embeddings(), output.last_hidden_state[kept]
+                head, hidden = base.get_output_embeddings(), output.last_hidden_state
+        hidden = hidden.flatten(0, 1).index_select(0, kept)
         if router:
-            is_target = F.pad(all_kept[:, :-1], (1, 0))
-            record_router_loss(base, output, kwargs.get("position_ids"), all_kept | is_target, columns)
+            is_target = F.pad(is_read[:, :-1], (1, 0))
+            record_router_loss(base, output, kwargs.get("position_ids"), is_read | is_target, columns)
         if teacher is not None:
             assert sequence_group is None, "the teacher's positions are not split"
             if how.path == "fused":
@@ -174,9 +180,9 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
             )
 
         if alternatives:
-            table = _with_alternatives(predict, hidden, targets[kept], alternatives)
+            table = _with_alternatives(predict, hidden, targets, alternatives)
             return torch.stack([columns.join_marked(part, all_kept) for part in table.unbind(1)], 1)
-        out = predict(hidden, targets[kept], logprobs)
+        out = predict(hidden, targets, logprobs)
         return LogprobOutput(*(columns.join_marked(part, all_kept) for part in out)) if logprobs else columns.sum(out)
 
     return forward

@@ -124,7 +124,7 @@ def with_documents(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:
         return inputs
     if position_ids.shape[1] < min_length:
         return inputs
-    return inputs | Documents(position_ids).model_inputs(position_ids.device)
+    return inputs | Documents(position_ids).model_inputs(inputs["input_ids"].device)
 
 
 def _borders(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Borders]:
@@ -134,4 +134,4 @@ def _borders(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Borders]:
         return {}
     rows = _document_lengths(position_ids[0] if position_ids.dim() == 3 else position_ids)  # 3D: with images
     lengths = list(chain.from_iterable(rows))
-    return {BORDERS: Borders(lengths, position_ids.device)} if len(lengths) > len(rows) else {}
+    return {BORDERS: Borders(lengths, inputs["input_ids"].device)} if len(lengths) > len(rows) else {}

@@ -21,6 +21,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.row_layout import LAYOUT, Attend, Kernels, RowLayout, why_no_layout
+from rlhf_cli.ops.masks import kept_indices
 
 
 class SequenceGroup(Protocol):
@@ -44,8 +45,10 @@ class Columns:
 
     @property
     def inputs(self) -> dict[str, Any]:
-        """The backbone's keyword arguments for these columns."""
-        return self._inputs
+        """The backbone's keyword arguments for these columns, on the device."""
+        if (position_ids := self._inputs.get("position_ids")) is None:
+            return self._inputs
+        return self._inputs | {"position_ids": position_ids.to(self._inputs["input_ids"].device, non_blocking=True)}
 
     def cut(self, tokens: Tensor, padding: int | None = None) -> Tensor:
         """(B, T) -> (B, t). Columns behind T get `padding`, or repeat the last one."""
@@ -87,7 +90,7 @@ class Shard(Columns, RowLayout):
 
     @property
     def inputs(self) -> dict[str, Any]:
-        return self._inputs | self.model_inputs(self._inputs["input_ids"].device)
+        return super().inputs | self.model_inputs(self._inputs["input_ids"].device)
 
     def cut(self, tokens: Tensor, padding: int | None = None) -> Tensor:
         columns = torch.arange(self.start, self.start + self.width, device=tokens.device)
@@ -100,7 +103,8 @@ class Shard(Columns, RowLayout):
 
     def join_marked(self, values: Tensor, mask: Tensor) -> Tensor:
         own = self.cut(mask, False)
-        return self.join(torch.zeros_like(own, dtype=values.dtype).index_put((own,), values))[mask]
+        spread = values.new_zeros(own.numel()).index_copy(0, kept_indices(own, values.device), values)
+        return self.join(spread.view(own.shape)).flatten().index_select(0, kept_indices(mask, values.device))
 
     def sum(self, part: Tensor) -> Tensor:
         return self.group.sum(part)

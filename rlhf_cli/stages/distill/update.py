@@ -16,7 +16,7 @@ from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.distributed.ranks import sum_over_ranks
+from rlhf_cli.distributed.engine import read_step
 from rlhf_cli.models import long_rope, router
 from rlhf_cli.models.architecture import backbone, plain_model, vocab_size
 from rlhf_cli.models.heads.divergence_head import TeacherHead
@@ -78,9 +78,10 @@ class Distiller:
                 for batch, read in self._paired_batches(samples, for_teacher, rows):
                     # The student can sample a row of its padding that the teacher does not have.
                     input_ids = read.input_ids.where(read.input_ids < self.num_tokens, self.pad_id)
-                    is_read = read.targets != IGNORED
-                    with long_rope.by_document(model, read.position_ids, is_read, predicts=True):
-                        output = backbone(model)(input_ids=input_ids, position_ids=read.position_ids, use_cache=False)
+                    is_read = (read.targets != IGNORED).to(input_ids.device)
+                    position_ids = read.position_ids.to(input_ids.device)
+                    with long_rope.by_document(model, position_ids, is_read, predicts=True):
+                        output = backbone(model)(input_ids=input_ids, position_ids=position_ids, use_cache=False)
                     batches.append((batch, output.last_hidden_state[is_read].cpu()))
                 num_tokens = sum(samples[row].num_sampled for row in rows)
                 states.append(TeacherStates(head, batches, count_sequences(samples, rows), num_tokens))
@@ -106,8 +107,7 @@ class Distiller:
                 loss = loss + router_term.coef * router_term.total
                 sums[3] += router_term.total.detach()
             self.student.backward(loss)
-        norms = {"grad_norm": self.student.step(lr)}
-        means = dict(zip(STEP_MEANS, sum_over_ranks(sums).tolist(), strict=True))
+        means, norms = read_step(dict(zip(STEP_MEANS, sums, strict=True)), {"grad_norm": self.student.step(lr)})
         if not router.has_router_loss(self.student.module):
             del means[router.METRIC]
         check_finite(self.run.config, step + 1, {"loss": means["loss"]}, norms, self.student.scales_loss, "the teacher")

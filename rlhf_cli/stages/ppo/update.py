@@ -18,8 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.distributed.engine import Engine
-from rlhf_cli.distributed.ranks import sum_over_batches
+from rlhf_cli.distributed.engine import Engine, read_step
 from rlhf_cli.models import router
 from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.ops.kl import kl_estimate
@@ -117,32 +116,37 @@ class Updater:
         rates = learning_rates(self.config, step)
         rows = batch.trained_rows(rows)
         num_tokens = max(1, int(batch.lengths(rows).sum()))
-        metrics = self._backward_policy(batch, rows, num_tokens)
+        policy_rows = self.policy_rows(batch, rows)
+        metrics, old_logprobs = self._backward_policy(batch, rows, policy_rows, num_tokens)
         if self.ptx is not None:
             metrics[PTX] = self.ptx.backward(self.policy, step, self.config.train.micro_batch_size, self.pad_id)
-        grad_norms = {"grad_norm": self.policy.step(rates["learning_rate"])}
+        norms = {"grad_norm": self.policy.step(rates["learning_rate"])}
         skipped = self.policy.skipped
         if self.critic is not None:
             metrics |= self._backward_critic(self.critic, batch, rows, num_tokens, return_scale)
-            grad_norms["critic_grad_norm"] = self.critic.step(rates["critic_lr"])
+            norms["critic_grad_norm"] = self.critic.step(rates["critic_lr"])
             skipped = skipped or self.critic.skipped
 
-        totals = sum_over_batches(torch.stack(list(metrics.values())), self.policy.ranks)
-        means = dict(zip(metrics, totals.tolist(), strict=True))
+        if self.policy.ranks.repeats_batches:
+            metrics = {name: torch.zeros_like(total) for name, total in metrics.items()}
+        means, grad_norms = read_step(metrics, norms)
+        if old_logprobs:
+            batch.add_logprobs(policy_rows, gather_tokens(old_logprobs, batch.samples, self.policy.ranks))
         losses = {name: mean for name, mean in means.items() if name.startswith("loss/")}
         check_finite(self.config, step + 1, losses, grad_norms, self.policy.scales_loss, self._suspects)
         finite_norms = {name: norm for name, norm in grad_norms.items() if math.isfinite(norm)}
         return StepResult(means, num_tokens, finite_norms, skipped)
 
-    def _backward_policy(self, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Metrics:
+    def _backward_policy(
+        self, batch: RolloutBatch, rows: np.ndarray, policy_rows: np.ndarray, num_tokens: int
+    ) -> tuple[Metrics, list[tuple[ResponseBatch, Tensor]]]:
         """Accumulate the policy's gradient over a mini-batch's trained responses, which have `num_tokens` tokens.
 
-        In an iteration's first step, the policy is still the old policy. If `batch` lacks the old log-probabilities,
-        it gets those of this forward pass.
+        Returns:
+            The metrics, and by micro-batch the old log-probabilities that `measure.add_logprobs` has left to this step.
         """
         ppo = self.config.ppo
         generation = self.config.generation
-        policy_rows = self.policy_rows(batch, rows)
         lacks_old_logprobs = batch.has_logprobs is not None and not batch.has_logprobs[policy_rows].all()
         weights = torch.zeros(len(batch.samples))
         weights[rows] = loss_weights(batch.lengths(rows), ppo.loss_average, generation.max_new_tokens).float()
@@ -179,9 +183,7 @@ class Updater:
                 loss = loss + logprobs[:0].sum() + entropy[:0].sum()
             self.policy.backward(loss)
             recorded.append((micro_batch, inputs.old_logprobs))
-        if lacks_old_logprobs:
-            batch.add_logprobs(policy_rows, gather_tokens(recorded, batch.samples, self.policy.ranks))
-        return metrics
+        return metrics, recorded if lacks_old_logprobs else []
 
     def _policy_loss(
         self,

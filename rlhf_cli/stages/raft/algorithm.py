@@ -203,7 +203,7 @@ class SelectedObjective(TextObjective):
         if self.weights is None:
             return {"loss": engine.forward(**inputs)}
         counts = torch.tensor([source.num_trained([row]) for row in rows], dtype=torch.int64)
-        weights = self.weights[rows].float().repeat_interleave(counts).to(device)
+        weights = self.weights[rows].float().repeat_interleave(counts).to(device, non_blocking=True)
         return {"loss": -(engine.forward(**inputs, logprobs=True).logprobs * weights).sum()}
 
 

@@ -59,7 +59,7 @@ def pairwise_reward_loss(
     rejected = at_least_fp32(rejected)
     count = max(1, len(chosen))
     losses = pair_losses(chosen, rejected, margin, center_coef)
-    loss = (losses if weights is None else weights.to(losses) * losses).sum() / count
+    loss = (losses if weights is None else weights.to(losses, non_blocking=True) * losses).sum() / count
     difference = (chosen - rejected).detach()
     accuracy = pairwise_accuracy(difference).sum() / count
     mean_margin = difference.sum() / count
@@ -82,9 +82,10 @@ def kwise_reward_loss(
     assert scores.shape == ranks.shape == prompt_ids.shape == (len(scores),)
     scores = at_least_fp32(scores)
     pairs = ranked_pairs(ranks, prompt_ids)
+    weights = None if weights is None else weights[prompt_ids[pairs.better]].to(scores, non_blocking=True)
+    pairs = pairs.to(scores.device)
     losses = pair_losses(scores[pairs.better], scores[pairs.worse], None, center_coef)
-    if weights is not None:
-        losses = weights.to(losses)[prompt_ids[pairs.better]] * losses
+    losses = losses if weights is None else weights * losses
     return mean_over_pairs(losses, scores, pairs)
 
 
@@ -101,9 +102,12 @@ def classification_loss(
     """
     assert labels.shape == (len(logits),)
     logits = at_least_fp32(logits)
-    weights = logits.new_ones(len(labels)) if class_weights is None else class_weights.to(logits)[labels]
+    labels = labels.to(logits.device, non_blocking=True)
+    weights = (
+        logits.new_ones(len(labels)) if class_weights is None else class_weights.to(logits, non_blocking=True)[labels]
+    )
     if row_weights is not None:
-        weights = weights * row_weights.to(weights)
+        weights = weights * row_weights.to(weights, non_blocking=True)
     total = weights.sum()
     losses = functional.cross_entropy(logits, labels, reduction="none")
     loss = (weights * losses).sum() / total.clamp(min=torch.finfo(total.dtype).tiny)
@@ -115,7 +119,7 @@ def pair_losses(better: Tensor, worse: Tensor, margin: Tensor | float | None, ce
     """Return the loss (P,) of each pair from the scores (P,) of its better and worse response."""
     difference = better - worse
     if margin is not None:
-        difference = difference - torch.as_tensor(margin).to(difference)
+        difference = difference - torch.as_tensor(margin).to(difference, non_blocking=True)
     losses = -functional.logsigmoid(difference)
     return losses if center_coef == 0 else losses + center_coef * (better + worse).square()
 

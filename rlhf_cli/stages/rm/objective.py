@@ -144,8 +144,7 @@ class RewardModelObjective(Objective):
         scores, batch = self._forward(engine, self.data.train, rows)
         row_weights = torch.from_numpy(self.data.train.weights_of(rows))
         if self.data.kind == "labels":
-            weights = None if self.class_weights is None else self.class_weights.to(scores.device)
-            loss, label_stats = classification_loss(scores, batch.labels.to(scores.device), weights, row_weights)
+            loss, label_stats = classification_loss(scores, batch.labels, self.class_weights, row_weights)
             return {"loss": loss * label_stats.weight, "accuracy": label_stats.accuracy * label_stats.num}
         loss, stats = self._comparison_loss(scores[:, 0], batch.ranks, batch.prompt_ids, batch.margins, row_weights)
         sums = {name: mean * stats.num for name, mean in stats._asdict().items() if name != "num"}
@@ -232,7 +231,7 @@ class RewardModelObjective(Objective):
         inputs = reader.model_inputs(batch, "last", "rows")
         if self.settings.pooled_head and len(rows):
             lengths = [source.response_length(sequence) for sequence in batch.sequences]
-            inputs["response_lengths"] = torch.tensor(lengths, device=self.run.ranks.device)
+            inputs["response_lengths"] = torch.tensor(lengths).to(self.run.ranks.device, non_blocking=True)
         return engine.forward(**inputs, **options)[: len(batch.ranks)], batch
 
     def _scores(self, engine: Engine, source: ComparisonRows, rows: Sequence[int]) -> Tensor:
@@ -253,8 +252,8 @@ class RewardModelObjective(Objective):
         """
         center_coef = self.settings.center_coef
         if self.data.kind == "pairs":
-            return pairwise_reward_loss(scores[0::2], scores[1::2], margins.to(scores.device), center_coef, weights)
-        return kwise_reward_loss(scores, ranks.to(scores.device), prompt_ids.to(scores.device), center_coef, weights)
+            return pairwise_reward_loss(scores[0::2], scores[1::2], margins, center_coef, weights)
+        return kwise_reward_loss(scores, ranks, prompt_ids, center_coef, weights)
 
     def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
         scores = self.reader.measure(self._scores, engine, source, stoppable=stoppable)

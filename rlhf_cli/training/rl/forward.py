@@ -36,8 +36,8 @@ class ResponseBatch(NamedTuple):
     """input_ids, position_ids, targets (b, S) int64, right padded, without attention mask as data.batches.Batch.
 
     targets: the response token that a position predicts, IGNORED where it predicts none that counts. response_rows,
-    response_columns (N,) int64: where in (R, T) each target belongs, in the order of the targets, row by row; they stay
-    on the CPU, where the (R, T) tensors are. layout: of a single row without padding, None for padded rows.
+    response_columns (N,) int64: where in (R, T) each target belongs, in the order of the targets, row by row. Only
+    `input_ids` and the layout are on the device. layout: of a single row without padding, None for padded rows.
     images: in the order of their tokens. sequences (N,): tells the sequences of a response apart, if any has several.
     """
 
@@ -57,8 +57,8 @@ class ResponseBatch(NamedTuple):
         return torch.unique_consecutive(sequences, return_counts=True)[1].tolist()
 
     def at(self, tokens: Tensor) -> Tensor:
-        """tokens (R, T) -> (N,): those of this batch, on the device of its targets."""
-        return tokens[self.response_rows, self.response_columns].to(self.targets.device, non_blocking=True)
+        """tokens (R, T) -> (N,): those of this batch, on the device."""
+        return tokens[self.response_rows, self.response_columns].to(self.input_ids.device, non_blocking=True)
 
 
 def collate_responses(
@@ -91,7 +91,7 @@ def collate_responses(
     if flat and len(rows) > 1:
         arrays = [array[position_ids < lengths[:, None]][None] for array in arrays]
         layout = flat_layout(lengths, device)
-    inputs = _to_device(arrays, device)
+    inputs = _tensors(arrays, device)
     return ResponseBatch._make([*inputs, *_places(samples, rows, keep_mask), layout, _images(samples, rows), None])
 
 
@@ -124,7 +124,7 @@ def collate_shared(
             position_ids.append(prefix_length + np.arange(len(response)))
             targets.append(_targets(samples, i, keep_mask))
         layout.append((prefix_length, [len(samples[i].response_ids) for i in group]))
-    inputs = _to_device([np.concatenate(parts)[None] for parts in (input_ids, position_ids, targets)], device)
+    inputs = _tensors([np.concatenate(parts)[None] for parts in (input_ids, position_ids, targets)], device)
     places = _places(samples, [i for group in groups for i in group], keep_mask)
     images = _images(samples, [group[0] for group in groups])
     return ResponseBatch._make([*inputs, *places, PrefixLayout(layout, device), images, None])
@@ -152,8 +152,9 @@ def _places(samples: Sequence[Sample], rows: Sequence[int], keep_mask: Tensor | 
     return torch.from_numpy(np.concatenate(places, axis=1)).unbind()
 
 
-def _to_device(arrays: Sequence[np.ndarray], device: torch.device) -> list[Tensor]:
-    return [torch.from_numpy(array.astype(np.int64)).to(device, non_blocking=True) for array in arrays]
+def _tensors(arrays: Sequence[np.ndarray], device: torch.device) -> list[Tensor]:
+    input_ids, *on_cpu = (torch.from_numpy(array.astype(np.int64)) for array in arrays)
+    return [input_ids.to(device, non_blocking=True), *on_cpu]
 
 
 def response_batches(
@@ -242,7 +243,7 @@ def predict_outcomes(
     if is_reference:
         prefer_token(of_ends, 0, tuple(range(num_merged, len(ends.ids))))
     of_ends[:, :num_merged] = of_ends[:, :num_merged].logsumexp(1, keepdim=True)
-    targets = batch.targets[batch.targets != IGNORED]
+    targets = batch.targets[batch.targets != IGNORED].to(table.device)
     rows, columns = (targets[:, None] == targets.new_tensor(ends.ids)).nonzero(as_tuple=True)
     return of_tokens, of_tokens.index_put((rows,), of_ends[rows, columns])
 
@@ -250,7 +251,7 @@ def predict_outcomes(
 def token_values(call: Callable[..., Any], batch: ResponseBatch) -> Tensor:
     """(N,) fp32: the critic's value before each target is written, at the position that predicts it. call: a sequence
     classifier of one score after enable_scores, or Engine.forward of one."""
-    rows, positions = (batch.targets != IGNORED).nonzero(as_tuple=True)
+    rows, positions = (batch.targets != IGNORED).nonzero().to(batch.input_ids.device, non_blocking=True).unbind(1)
     values = call(**_model_inputs(batch), rows=rows, last=positions)
     assert values.shape[1] == 1, f"a critic has one score, this model {values.shape[1]}"
     return values[:, 0]
@@ -289,8 +290,9 @@ def response_logprobs(
 
 def gather_tokens(results: Iterable[tuple[ResponseBatch, Tensor]], samples: Sequence[Sample], ranks: Ranks) -> Tensor:
     """Combine the per-target values (N,) of every rank's micro-batches into (R, T) fp32 on the CPU."""
-    per_token = torch.zeros(len(samples), max(sample.num_sampled for sample in samples))
+    per_token = torch.zeros(len(samples), max(sample.num_sampled for sample in samples), device=ranks.device)
     for batch, values in results:
-        per_token[batch.response_rows, batch.response_columns] = values.float().cpu()
+        places = torch.stack([batch.response_rows, batch.response_columns]).to(ranks.device, non_blocking=True)
+        per_token[places.unbind()] = values.float()
     # Every token is in one micro-batch and zero in the others, so the sum is exact.
-    return sum_over_batches(per_token.to(ranks.device), ranks).cpu()
+    return sum_over_batches(per_token, ranks).cpu()

@@ -18,9 +18,8 @@ import torch
 from rlhf_cli.common import notices
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.batches import BatchSchedule
-from rlhf_cli.distributed.engine import Engine
+from rlhf_cli.distributed.engine import Engine, read_step
 from rlhf_cli.distributed.process import StopRequested
-from rlhf_cli.distributed.ranks import sum_over_ranks
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
@@ -316,22 +315,21 @@ class Loop:
         if ranks.repeats_batches:
             sums = {name: torch.zeros_like(total) for name, total in sums.items()}
         # One collective for all metrics, and for the flag that all ranks must agree on.
-        sums["stop"] = torch.tensor(float(self.run.watch.requested), device=ranks.device)
-        totals = dict(zip(sums, sum_over_ranks(torch.stack(list(sums.values()))).tolist(), strict=True))
+        sums["stop"] = torch.full((), float(self.run.watch.requested), device=ranks.device)
+        totals, norms = read_step(sums, {"grad_norm": grad_norm})
         stop = totals.pop("stop") > 0
         mean_loss = totals.pop("loss") / data.normaliser
         state.step += 1
         state.tokens += data.tokens
         state.samples += data.samples
         losses = {"loss": mean_loss}
-        norms = {"grad_norm": grad_norm}
         check_finite(self.run.config, state.step, losses, norms, self.engine.scales_loss, "the data of this step")
         line = {
             "step": state.step,
             "epoch": round(self.objective.schedule.epoch(state.step), 6),
             "loss": mean_loss,
             **{name: total / data.samples for name, total in totals.items()},
-            "grad_norm": grad_norm,
+            **norms,
             "learning_rate": lr,
             "num_tokens": state.tokens,
             "samples": state.samples,

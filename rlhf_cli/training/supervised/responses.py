@@ -115,18 +115,19 @@ class ResponseReader:
     def model_inputs(self, batch: GroupBatch, *head_fields: str) -> dict[str, Any]:
         """Return the arguments of a forward pass, including the fields of `batch` that the model's head needs."""
         ranks = self.run.ranks
-        names = ("input_ids", "position_ids", *head_fields)
-        inputs = {name: getattr(batch, name).to(ranks.device, non_blocking=True) for name in names}
+        inputs = {
+            name: getattr(batch, name).to(ranks.device, non_blocking=True) for name in ("input_ids", *head_fields)
+        }
         if batch.shared is not None:
             inputs |= PrefixLayout(batch.shared, ranks.device).model_inputs(ranks.device)
-        return inputs | {"sequence_group": ranks.sequence, "images": batch.images}
+        return inputs | {"position_ids": batch.position_ids, "sequence_group": ranks.sequence, "images": batch.images}
 
     def logprobs(self, model: Model, batch: GroupBatch) -> Tensor:
         """Return the log-probability of each response, summed over its tokens, shape (S,).
 
         The model also runs on an empty batch, which keeps the ranks in step; the empty result has a graph.
         """
-        token_logprobs = model.forward(**self.model_inputs(batch, "targets"), logprobs=True).logprobs
+        token_logprobs = model.forward(**self.model_inputs(batch), targets=batch.targets, logprobs=True).logprobs
         sums = [part.sum() for part in token_logprobs.split(batch.counts)]
         return torch.stack(sums) if sums else token_logprobs
 

@@ -61,7 +61,7 @@ class TextReader:
             return loss_sum
         logprobs: torch.Tensor = engine.forward(**batch.to(device).model_inputs, logprobs=True).logprobs
         weights = self.rows.token_weights([row for rows in micro_batch for row in rows])
-        return -(torch.from_numpy(weights).to(logprobs) * logprobs).sum()
+        return -(torch.from_numpy(weights).to(logprobs, non_blocking=True) * logprobs).sum()
 
     @torch.no_grad()
     def evaluate(self, engine: Engine, run: Run) -> dict[str, float]:

@@ -14,7 +14,6 @@ from torch import nn
 from rlhf_cli.common.notices import notify
 from rlhf_cli.distributed.ranks import Ranks, first_problem
 from rlhf_cli.models import architecture, long_rope
-from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.documents import use_documents, why_no_documents
 from rlhf_cli.models.layout.kernel_checks import FLASH_CAPABILITY, fast_kernels
@@ -89,22 +88,23 @@ def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, i
     if (reason := why_no_documents(model)) is not None:
         log.info("the %s keeps transformers' attention, because it %s", name, reason)
         return
-    min_length = 0 if is_packed else _shortest_slow_row(model, run.ranks.device)
+    masked_from = 0 if is_packed else _shortest_masked_row(model, run.ranks.device)
+    # Without a layout, transformers looks for packed documents in every pass, and waits for the GPU to do so.
+    min_length = 0 if run.ranks.device.type == "cuda" else masked_from
     if min_length is None:
         return
     if (reason := first_problem(why_not_by_document(model, call, run.ranks.device))) is None:
         use_documents(model, min_length)
-    elif min_length == long_rows.MIN_TOKENS:  # it has no mask either way
+    elif masked_from is None:
         log.info("the %s keeps transformers' attention, because it %s", name, reason)
     else:
         notify("slow_path", f"the {name} {reason}, so it keeps transformers' attention, which needs more memory")
 
 
-def _shortest_slow_row(model: nn.Module, device: torch.device) -> int | None:
-    """The length from which transformers builds a mask for an unpacked row, or misses a faster kernel."""
+def _shortest_masked_row(model: nn.Module, device: torch.device) -> int | None:
+    """The length from which transformers holds a mask or all scores of an unpacked row."""
     if device.type == "cuda":
         is_old = torch.cuda.get_device_capability(device) < FLASH_CAPABILITY
         if is_old or architecture.plain_model(model).get_input_embeddings().weight.dtype == torch.float32:
             return 0  # without flash attention, transformers' call with grouped heads keeps all scores
-    lengths = sliding_windows(model) | ({long_rows.MIN_TOKENS} if long_rows.has_cudnn(device) else set())
-    return min((length for length in lengths if length <= architecture.context_length(model)), default=None)
+    return min((size for size in sliding_windows(model) if size <= architecture.context_length(model)), default=None)
