@@ -31,7 +31,6 @@ from rlhf_cli.rollout.vllm import weights as vllm_weights
 from rlhf_cli.runs.directory import freeze
 from rlhf_cli.stages import dpo, sft
 from rlhf_cli.stages.ppo import algorithm as ppo
-from rlhf_cli.stages.ppo import rollout as ppo_rollout
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
@@ -316,7 +315,7 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
         for_all_ranks(ResponseReader, "measure"),
         mock.patch.object(language_model.TextObjective, "probe", return_value=[]),  # other ranks' rows are missing
         mock.patch.object(EngineCheck, "result", return_value=None),  # invented probabilities would end the run
-        peaks.around(ppo_rollout, "scored_batch", "generate", "score"),  # the reward function needs no GPU
+        peaks.around(ppo, "generate_rollout", "generate", "score"),  # the reward function needs no GPU
         peaks.around(Updater, "update", "train", "score", last_call=2),
         peaks.around(dpo, "reference_logprobs", "reference", "load"),
         # ZeRO-3 prefetches only once it has traced a step; the probe's forward passes delay that.

@@ -14,6 +14,7 @@ training/rl/loop.py runs the iterations, with evaluations and checkpoints in bet
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from functools import partial
 
 import torch
@@ -26,16 +27,17 @@ from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
+from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.branch import branch_state, store_statistics
 from rlhf_cli.stages.ppo.critic import calibrate_critic
 from rlhf_cli.stages.ppo.flight import Flight, open_flight
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, planned_work, reuses_logprobs
-from rlhf_cli.stages.ppo.metrics import objective_metrics, report_iteration
+from rlhf_cli.stages.ppo.metrics import engine_metrics, objective_metrics, report_iteration
 from rlhf_cli.stages.ppo.plan import describe_own_functions
 from rlhf_cli.stages.ppo.ptx import load_ptx
 from rlhf_cli.stages.ppo.rewards import token_rewards
-from rlhf_cli.stages.ppo.rollout import Rollout, generate_ahead, produce_rollout
+from rlhf_cli.stages.ppo.rollout import Rollout, generate_ahead, generate_rollout, score_rollout
 from rlhf_cli.stages.ppo.state import PpoLoop, PpoState
 from rlhf_cli.stages.ppo.update import Updater, learning_rates
 from rlhf_cli.training.rl.engine_check import EngineCheck
@@ -94,23 +96,31 @@ run = as_rank(train)
 
 
 def iterate(loop: PpoLoop, estimator: AdvantageEstimator, updater: Updater, flight: Flight | None) -> None:
-    """Run one iteration. Raises StopRequested only before anything has changed."""
+    """Generate, score, measure and update. Raises StopRequested only before anything has changed."""
     state = loop.state
     ppo = loop.config.ppo
     kl_in_reward = ppo.kl_in == "reward" and state.kl_coef > 0
     version = state.iteration if ppo.lag else None
     measure = partial(measure_rollout, loop.passes, kl_in_reward=kl_in_reward, version=version)
-    train_on_rollout(loop, estimator, updater, produce_rollout(loop, flight, measure))
+    with ExitStack() as stack:
+        generated = generate_rollout(loop, flight, stack, state.cursor)
+        # Background rewards leave the GPU free to measure, unless their scores decide which responses stay.
+        measures_first = bool(generated.early.scorers) and not ppo.drop_equal_groups
+        batch = measure(generated.samples) if measures_first else None
+        rollout = score_rollout(loop, flight, generated)
+    train_on_rollout(loop, estimator, updater, rollout, batch or measure(rollout.samples))
     if flight is not None:
         flight.commit()
 
 
-def train_on_rollout(loop: PpoLoop, estimator: AdvantageEstimator, updater: Updater, rollout: Rollout) -> None:
+def train_on_rollout(
+    loop: PpoLoop, estimator: AdvantageEstimator, updater: Updater, rollout: Rollout, batch: RolloutBatch
+) -> None:
     """Estimate advantages, update the models and the state, and log the iteration."""
     state = loop.state
-    batch = rollout.batch
     samples = batch.samples
     scores = rollout.scores
+    batch.scores = scores.score.float()
 
     # Rewards
     loop.run.raise_if_stop_requested()  # the last chance to stop within this iteration
@@ -151,8 +161,8 @@ def train_on_rollout(loop: PpoLoop, estimator: AdvantageEstimator, updater: Upda
     state.moments = scores.measured._asdict()
     length = int(batch.keep_mask.sum()) / len(samples)
     state.kl_coef = next_kl_coef(state.kl_coef, metrics["objective/kl"], len(samples), ppo, length)
-    counters = loop.finish_iteration(samples, num_steps, work)
-    report_iteration(loop, batch, scores, counters | metrics | rollout.metrics, gap)
+    metrics |= rollout.metrics | engine_metrics(loop.generator.counts, loop.models.engine_name)
+    report_iteration(loop, batch, scores, loop.finish_iteration(samples, num_steps, work) | metrics, gap)
 
 
 def describe_start(loop: PpoLoop, inherited: list[str]) -> None:

@@ -31,6 +31,7 @@ class RolloutBatch:
         ignored: True for scored responses that are not trained on, (R,); None if there are none.
         kl_coef: The coefficient of a KL penalty in the loss.
         has_logprobs, has_reference: True for the responses that have `logprobs` or `ref_logprobs`, (R,); None for all.
+        is_reference_policy: Both have the same weights, so `logprobs` stand for the reference's, which reads nothing.
         engine_logprobs: Those that the generation engine reported, with vLLM, ppo.lag or a ratio mask; (R, T).
         lags: With ppo.lag, the number of iterations since each token was sampled; (R, T).
     """
@@ -48,6 +49,7 @@ class RolloutBatch:
     kl_coef: float = 0.0
     has_logprobs: Tensor | None = None
     has_reference: Tensor | None = None
+    is_reference_policy: bool = False
     engine_logprobs: Tensor | None = None
     lags: Tensor | None = None
 
@@ -61,7 +63,8 @@ class RolloutBatch:
         """logprobs, ref_logprobs and keep_mask of the responses that the reference has scored."""
         rows = self.kl_rows
         assert self.has_logprobs is None or self.has_logprobs[rows].all()
-        return self.logprobs[rows], self.ref_logprobs[rows], self.keep_mask[rows]
+        ref_logprobs = self.logprobs if self.is_reference_policy else self.ref_logprobs
+        return self.logprobs[rows], ref_logprobs[rows], self.keep_mask[rows]
 
     def sampled_kl(self, kind: str) -> Tensor:
         """Each token's estimate of the KL from the reference, for the responses of `kl_sample`."""

@@ -6,8 +6,7 @@
 | none          | the same, and the rest of the reference's sample  | a sample, for objective/kl only |
 
 A user's loss gets the reference of all responses, as a penalty in the loss does, unless it declares that it needs none.
-Without a penalty in the loss, the old log-probabilities are the built-in engine's own where `reuses_logprobs` holds.
-Where end tokens are merged (run/model/end_tokens.py), the policy first reads every response that the reference reads.
+`add_logprobs` decides where they come from.
 
 Shapes: R responses, T tokens of the longest.
 """
@@ -33,6 +32,8 @@ from rlhf_cli.training.rl.micro_batches import count_tokens
 from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.rl.passes import ForwardPasses, num_kl_samples
 
+MIN_DISTANCE = 1e-3  # nats per token: over a hundred times the rounding between two ways to compute them in fp32
+
 
 def measure_rollout(
     passes: ForwardPasses, samples: Sequence[Sample], kl_in_reward: bool, version: int | None = None
@@ -53,13 +54,12 @@ def measure_rollout(
         values=None,
         scores=torch.full((len(samples),), torch.nan),
         groups=torch.tensor([sample.group for sample in samples]),
+        has_logprobs=torch.zeros(len(samples), dtype=torch.bool),
     )
     if kl_in_reward:
-        is_known = samples[0].logprobs is not None and reuses_logprobs(passes.models)
-        known = _per_token([sample.logprobs for sample in samples], keep_mask) if is_known else None
-        batch.logprobs, batch.ref_logprobs = passes.policy_and_reference(samples, known=known)
-    else:
-        batch.has_logprobs = torch.zeros(len(samples), dtype=torch.bool)
+        rows = np.arange(len(samples))
+        add_logprobs(passes, batch, [rows], rows, rows[:0], kl_in_reward=True)
+        passes.run.raise_if_stop_requested()
     critic = passes.models.critic
     if critic is not None:
         batch.values = passes.measure(partial(token_values, critic.forward), samples)
@@ -71,6 +71,50 @@ def measure_rollout(
     if version is not None:
         batch.lags = _per_token([sample.versions for sample in samples], keep_mask).neg_().add_(version)
     return batch
+
+
+def add_logprobs(
+    passes: ForwardPasses,
+    batch: RolloutBatch,
+    reference_parts: Sequence[np.ndarray],
+    needed_rows: np.ndarray,
+    first_rows: np.ndarray,
+    kl_in_reward: bool = False,
+) -> None:
+    """Give a batch its log-probabilities under the reference and the old policy. Only this decides on their source.
+
+    Args:
+        reference_parts: The responses that the reference reads, each part in micro-batches of its own.
+        needed_rows: The responses that need old log-probabilities.
+        first_rows: Those of the first optimizer step. Its own forward pass provides theirs, since the policy has not
+            changed by then.
+    """
+    models = passes.models
+    samples = batch.samples
+    temperature = models.config.generation.temperature
+    parts = list(filter(len, reference_parts))
+    if models.ends.ids:  # merging end tokens takes a pass of the policy anyway; see run/model/end_tokens.py
+        for rows in parts:
+            logprobs, ref_logprobs = passes.with_merged_ends(samples, temperature, rows.tolist())
+            batch.add_logprobs(rows, logprobs)
+            batch.ref_logprobs[rows] = ref_logprobs[rows]
+    elif parts:
+        with models.reference.gathered() as call:
+            for rows in parts:
+                batch.ref_logprobs[rows] = passes.logprobs(call, samples, temperature, rows)[rows]
+
+    # The generation engine's own are free, where they are exact.
+    if samples[0].logprobs is not None and reuses_logprobs(models):
+        sampled = _per_token([sample.logprobs for sample in samples], batch.keep_mask)
+        # A penalty must be exactly zero for equal weights, since whitening would turn its rounding into advantages.
+        has_moved = (sampled - batch.ref_logprobs).abs().sum() > MIN_DISTANCE * int(batch.keep_mask.sum())
+        if not kl_in_reward or (has_moved and not models.ends.ids):
+            batch.add_logprobs(np.setdiff1d(np.arange(len(samples)), first_rows), sampled)
+
+    # The rest takes a pass of the policy.
+    missing = np.setdiff1d(needed_rows, [*first_rows, *batch.measured_rows])
+    if len(missing):
+        batch.add_logprobs(missing, passes.logprobs(models.policy.forward, samples, temperature, missing))
 
 
 def reuses_logprobs(models: Models) -> bool:
@@ -93,12 +137,10 @@ def _per_token(values: Sequence[Any], keep_mask: Tensor) -> Tensor:
 
 def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Updater, iteration: int) -> None:
     """Add the log-probabilities that the update and the metrics need and that the first step will not provide."""
-    if batch.has_logprobs is None:
+    if batch.measured_rows:  # for a penalty in the reward
         return
     samples = batch.samples
     config = updater.config
-    models = passes.models
-    temperature = config.generation.temperature
     first_rows, *later_rows = (
         updater.policy_rows(batch, rows) for rows in mini_batches(config, iteration, len(samples))
     )
@@ -113,26 +155,9 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
     other_rows = np.setdiff1d(np.concatenate([reference_rows, *later_rows]), first_rows)
     # A penalty has to be exactly zero for equal weights, so the reference gets the micro-batches of the policy.
     parts = [first_rows, other_rows] if loss_reads_reference else [reference_rows]
-    if models.ends.ids:
-        for rows in filter(len, parts):
-            logprobs, ref_logprobs = passes.with_merged_ends(samples, temperature, rows.tolist())
-            batch.add_logprobs(rows, logprobs)
-            batch.ref_logprobs[rows] = ref_logprobs[rows]
-        other_rows = np.setdiff1d(other_rows, reference_rows)
-    if reuses_logprobs(models):
-        other_rows = np.setdiff1d(np.arange(len(samples)), first_rows)
-        batch.add_logprobs(other_rows, _per_token([sample.logprobs for sample in samples], batch.keep_mask))
-    elif len(other_rows):
-        batch.add_logprobs(other_rows, passes.logprobs(models.policy.forward, samples, temperature, other_rows))
-
-    if models.ends.ids:
-        return
-    if not loss_reads_reference and iteration == 0 and config.ppo.ref is None and config.ppo.continue_from is None:
-        batch.ref_logprobs = batch.logprobs  # the same model; the first step fills in the rest of both
-        return
-    with models.reference.gathered() as call:
-        for rows in filter(len, parts):
-            batch.ref_logprobs[rows] = passes.logprobs(call, samples, temperature, rows)[rows]
+    is_initial = iteration == 0 and config.ppo.ref is None and config.ppo.continue_from is None
+    batch.is_reference_policy = is_initial and not loss_reads_reference and not passes.models.ends.ids
+    add_logprobs(passes, batch, [] if batch.is_reference_policy else parts, other_rows, first_rows)
 
 
 def planned_work(batch: RolloutBatch, updater: Updater, iteration: int, passes: ForwardPasses) -> Work:

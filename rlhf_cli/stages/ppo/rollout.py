@@ -16,9 +16,7 @@ from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, discarding_rules, shape
 from rlhf_cli.rollout.jobs import Job, request_for
-from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
-from rlhf_cli.stages.ppo.metrics import engine_metrics
 from rlhf_cli.stages.ppo.state import PpoLoop
 from rlhf_cli.training.rl import scoring
 from rlhf_cli.training.rl.early_rewards import EarlyRewards
@@ -27,87 +25,78 @@ from rlhf_cli.training.rl.generation import response_limits
 ATTEMPTS = 8  # to get a response that no rule discards
 
 
-class Rollout(NamedTuple):
-    """The scored samples of one iteration.
+class Generated(NamedTuple):
+    """Responses without scores.
 
     Attributes:
-        batch: Whole groups, each in consecutive rows.
+        samples: Whole groups, each in consecutive rows.
         cursor: How many prompts the run has taken, including those for these samples.
-        metrics: About the engine's work and the samples that were replaced.
+        redrawn: How many responses each rule has discarded.
+        early: The rewards that are at work on them in the background.
     """
 
-    batch: RolloutBatch
+    samples: list[Sample]
+    cursor: int
+    redrawn: dict[str, int]
+    early: EarlyRewards
+
+
+class Rollout(NamedTuple):
+    """The scored samples of one iteration. metrics: about the samples that were replaced."""
+
+    samples: list[Sample]
     scores: Scores
     cursor: int
     metrics: dict[str, float]
 
 
-def produce_rollout(loop: PpoLoop, flight: Flight | None, measure: Callable[[list[Sample]], RolloutBatch]) -> Rollout:
-    """Generate, score and `measure` the next iteration's samples, without changing the state. Raises StopRequested."""
-    config = loop.config
-    batch: RolloutBatch | None = None
-
-    def meanwhile(samples: list[Sample]) -> None:
-        nonlocal batch
-        if not config.ppo.drop_equal_groups:  # otherwise the scores decide which samples stay
-            batch = measure(samples)
-
-    with ExitStack() as stack:
-        if config.ppo.drop_equal_groups and not any(source.kind.may_use_gpu for source in config.reward.sources):
-            stack.enter_context(_awake(loop))
-        samples, by_source, cursor, redrawn = scored_batch(loop, flight, loop.state.cursor, meanwhile=meanwhile)
-        metrics: dict[str, float] = {}
-        if config.ppo.compares_groups:
-            cursor, metrics = replace_equal_groups(loop, flight, samples, by_source, cursor)
-    metrics |= {f"rules/{name}_redrawn": float(count) for name, count in redrawn.items()}
-    metrics |= engine_metrics(loop.generator.counts, loop.models.engine_name)
-    scores = _shape(loop, samples, by_source)
-    batch = batch or measure(samples)
-    batch.scores = scores.score.float()
-    return Rollout(batch, scores, cursor, metrics)
-
-
-def scored_batch(
-    loop: PpoLoop,
-    flight: Flight | None,
-    cursor: int,
-    size: int | None = None,
-    number: int = 0,
-    meanwhile: Callable[[list[Sample]], None] = lambda samples: None,
-) -> tuple[list[Sample], dict[str, Tensor], int, dict[str, int]]:
-    """Generate and score `size` responses, by default rollout_batch_size. Raises StopRequested.
+def generate_rollout(
+    loop: PpoLoop, flight: Flight | None, stack: ExitStack, cursor: int, size: int | None = None, number: int = 0
+) -> Generated:
+    """Generate `size` responses, by default rollout_batch_size, or take those of `loop.ahead`. Raises StopRequested.
 
     Args:
+        stack: Holds the background rewards, and an engine that stays awake for replacements, until they are scored.
         cursor: The number of prompts taken so far.
         number: Counts the calls within the iteration, so that each samples with other noise.
-        meanwhile: Gets the samples while rewards run in the background. It is not called if none does.
-
-    Returns:
-        The samples, the sources' values, the prompts taken by then, and how many responses each rule has discarded.
     """
-    group_size = loop.config.iterations.group_size
-    ids = [ResponseId(cursor * group_size + i) for i in range(size or loop.config.iterations.num_responses)]
+    config = loop.config
+    group_size = config.iterations.group_size
+    ids = [ResponseId(cursor * group_size + i) for i in range(size or config.iterations.num_responses)]
 
     def prompt_of(index: int) -> Prompt:
         return loop.generator.take(ids[index].number // group_size, 1)[0]
 
+    rewards_use_gpu = any(source.kind.may_use_gpu for source in config.reward.sources)
+    if number == 0 and config.ppo.drop_equal_groups and not rewards_use_gpu:
+        stack.enter_context(_awake(loop))
     is_ahead = bool(loop.ahead) and number == 0
     is_finished = flight is not None and not flight.needs_engine(ids)
-    with closing(EarlyRewards(loop.models, [range(len(ids))], group_size, prompt_of)) as early:
-        with nullcontext() if is_ahead or is_finished else _awake(loop):
-            samples, cursor, redrawn = generate_batch(loop, flight, ids, number, early)
-        loop.clock.lap("generate")
-        loop.run.phase("scoring")
-        if early.scorers:
-            early.start_rest(samples)
-            meanwhile(samples)
-        return samples, scoring.source_values(loop.models, samples, early), cursor, redrawn
+    early = stack.enter_context(closing(EarlyRewards(loop.models, [range(len(ids))], group_size, prompt_of)))
+    with nullcontext() if is_ahead or is_finished else _awake(loop):
+        samples, cursor, redrawn = generate_batch(loop, flight, ids, number, early)
+    loop.clock.lap("generate")
+    loop.run.phase("scoring")
+    if early.scorers:
+        early.start_rest(samples)
+    return Generated(samples, cursor, redrawn, early)
+
+
+def score_rollout(loop: PpoLoop, flight: Flight | None, generated: Generated) -> Rollout:
+    """Score an iteration's responses, and replace the groups with equal scores. Raises StopRequested."""
+    samples, cursor, redrawn, early = generated
+    by_source = scoring.source_values(loop.models, samples, early)
+    metrics: dict[str, float] = {}
+    if loop.config.ppo.compares_groups:
+        cursor, metrics = replace_equal_groups(loop, flight, samples, by_source, cursor)
+    metrics |= {f"rules/{name}_redrawn": float(count) for name, count in redrawn.items()}
+    return Rollout(samples, _shape(loop, samples, by_source), cursor, metrics)
 
 
 def generate_batch(
     loop: PpoLoop, flight: Flight | None, ids: list[ResponseId], number: int, early: EarlyRewards
 ) -> tuple[list[Sample], int, dict[str, int]]:
-    """Generate these responses. Those that a rule discards are replaced, also in `ids`. See `scored_batch`."""
+    """Generate these responses. Those that a rule discards are replaced, also in `ids`. See `generate_rollout`."""
     config = loop.config
     rules = config.reward.rules
     size = len(ids)
@@ -198,7 +187,9 @@ def replace_equal_groups(
             break
         count = num_replacements(len(rows) // group_size, 1 - before, len(samples) // group_size)
         loop.clock.lap("score")
-        replacements, newest, cursor, _ = scored_batch(loop, flight, cursor, count * group_size, number)
+        with ExitStack() as stack:
+            replacements, cursor, _, early = generate_rollout(loop, flight, stack, cursor, count * group_size, number)
+            newest = scoring.source_values(loop.models, replacements, early)
         chosen = is_equal(replacements, newest).argsort(stable=True)[: len(rows)]  # whole groups, useful ones first
         for name, values in by_source.items():
             values[rows] = newest[name][chosen]

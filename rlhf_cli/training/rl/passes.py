@@ -27,7 +27,6 @@ from rlhf_cli.training.rl.models import Models
 
 RESPONSES_PER_KL_SAMPLE = 16
 MIN_KL_SAMPLES = 4
-MIN_DISTANCE = 1e-3  # nats per token: over a hundred times the rounding between two ways to compute them in fp32
 
 
 class ForwardPasses:
@@ -40,15 +39,9 @@ class ForwardPasses:
         self.batching = models.batching
 
     def policy_and_reference(
-        self, samples: Sequence[Sample], temperature: float | None = None, known: Tensor | None = None
+        self, samples: Sequence[Sample], temperature: float | None = None
     ) -> tuple[Tensor, Tensor]:
-        """Log-probabilities under both, (R, T) each. Raises StopRequested.
-
-        Args:
-            temperature: None = that of the rollout.
-            known: The policy's, up to rounding. They save its pass once it has moved away from the reference. Equal
-                weights must give a KL of exactly zero, since whitening would turn rounding errors into advantages.
-        """
+        """Log-probabilities under both, (R, T) each. temperature: None = that of the rollout. Raises StopRequested."""
         temperature = temperature or self.config.generation.temperature
         if self.models.ends.ids:
             logprobs, ref_logprobs = self.with_merged_ends(samples, temperature, range(len(samples)))
@@ -56,9 +49,6 @@ class ForwardPasses:
             with self.models.reference.gathered() as call:
                 ref_logprobs = self.logprobs(call, samples, temperature)
             self.run.raise_if_stop_requested()
-            num_tokens = sum(sample.num_sampled for sample in samples)
-            if known is not None and (known - ref_logprobs).abs().sum() > MIN_DISTANCE * num_tokens:
-                return known, ref_logprobs
             logprobs = self.logprobs(self.models.policy.forward, samples, temperature)
         self.run.raise_if_stop_requested()
         return logprobs, ref_logprobs
