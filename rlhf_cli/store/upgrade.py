@@ -197,8 +197,8 @@ def upgrade_metrics(stored: Mapping[str, Any], renamed: Mapping[str, str] = RENA
 
 # --- the state of the RL loop in a checkpoint
 
-LOOP_STATE_VERSION = 7
-STATE_RELEASES = ("0.1.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")  # the first with each earlier version
+LOOP_STATE_VERSION = 8
+STATE_RELEASES = ("0.1.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0")  # the first with versions 1 to 6
 # The first version of the state in which each type of reward source had its `grading` 1.
 FIRST_GRADED = {
     **dict.fromkeys(("function", "http", "code", "environment"), 4),
@@ -206,6 +206,10 @@ FIRST_GRADED = {
     **dict.fromkeys(("classifier", "rouge", "math", "judge"), 6),
 }
 CRASHED_TIER = 4  # `Tier.CRASHED`
+# The fields that version 8 moved into `history`. There, "eligible" replaces "sound".
+MOVED_TO_HISTORY = """watched raised halted engine_fault evaluated first_eval last_eval best_eval best_step sound_step
+    earlier_best_step sound_eval training_baseline eval_baseline needs_evaluation evaluated_kl evaluated_on_change probe
+    first_probe best_probe sound_probe symptoms task_moments evaluations eval_moments tax_baseline initial_tax_loss"""
 
 
 def upgrade_loop_state(stored: Mapping[str, Any]) -> Values:
@@ -226,7 +230,10 @@ def upgrade_loop_state(stored: Mapping[str, Any]) -> Values:
     state.pop("unedited", None)
     if state.get("line"):
         state["line"] = upgrade_metrics(state["line"])
-    return state | {"version": LOOP_STATE_VERSION, "grading": _grading(version)}
+    if version < 7:
+        state["grading"] = _grading(version)
+    history = {name.replace("sound", "eligible"): state.pop(name) for name in MOVED_TO_HISTORY.split() if name in state}
+    return state | {"version": LOOP_STATE_VERSION, "history": history}
 
 
 def _grading(state_version: int) -> dict[str, int]:

@@ -455,6 +455,7 @@ def assert_same_results(whole, resumed):
 def loop_state(run_dir):
     """That of the last checkpoint, which further iterations would depend on."""
     state = repeatable(saved_state(checkpoints(run_dir)[-1]))
+    state |= state.pop("history", {})
     return {name: repeatable(value) if isinstance(value, dict) else value for name, value in state.items()}
 
 

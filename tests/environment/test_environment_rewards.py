@@ -23,6 +23,7 @@ from rlhf_cli.stages.raft.selection import select
 from rlhf_cli.training.rl.evaluation.held_out import record_evaluation
 from rlhf_cli.training.rl.evaluation.outcome import Outcome, final_metrics
 from rlhf_cli.training.rl.evaluation.record import apply_floor
+from rlhf_cli.training.rl.state import History
 from tests.support.ppo_models import ppo_config
 from tests.support.raft_config import config as raft_config
 from tests.support.rl_cases import Runs, rows
@@ -154,7 +155,7 @@ def test_unscored_prompts_do_not_lower_the_initial_reward():
     config = ppo_config(Path("policy"), [{"type": "math"}])
     state = PpoState("", iteration=1)
     responses = [Response("", has_crashed=i == 0) for i in range(4)]
-    state.first_eval, state.last_eval = (
+    state.history.first_eval, state.history.last_eval = (
         record_evaluation(config, state, i, {"math": torch.tensor(rewards).double()}, responses, None)[1]
         for i, rewards in enumerate([[0, 0, 1, 1], [0, 0, torch.nan, torch.nan]])
     )
@@ -163,7 +164,7 @@ def test_unscored_prompts_do_not_lower_the_initial_reward():
 
 def test_a_crash_in_an_evaluation_is_compared_with_the_failures_of_other_evaluations():
     config = ppo_config(Path("policy"), [{"type": "math"}])
-    state = PpoState("", best_step=0)
+    state = PpoState("", history=History(best_step=0))
 
     def evaluate(iteration, rewards, has_crashed):
         state.iteration = iteration
@@ -171,8 +172,8 @@ def test_a_crash_in_an_evaluation_is_compared_with_the_failures_of_other_evaluat
         return record_evaluation(config, state, iteration, by_source, [Response("", has_crashed)] * 2, None)[1]
 
     assert evaluate(0, [0, 0], has_crashed=True)["eval_reward"] == 0
-    state.first_eval = {"eval_reward": 0.0}
-    state.last_eval = evaluate(1, [-1, 0.6], has_crashed=False)
+    state.history.first_eval = {"eval_reward": 0.0}
+    state.history.last_eval = evaluate(1, [-1, 0.6], has_crashed=False)
     metrics = final_metrics(config.selection, state, Outcome(1))
     assert (metrics["eval_reward_before"], metrics["eval_reward"]) == pytest.approx((-1, -0.2))
     evaluate(0, [-1, 0.6], has_crashed=False)

@@ -373,9 +373,9 @@ def test_rl_runs_resume_with_their_evaluations_or_keep_their_best_weights(rlhf, 
     whole = Path("runs", name)
     half = Path(f"runs/{name}_half")
     (checkpoint,) = half.glob("checkpoints/step_*")
-    evaluations = saved_state(checkpoint)["evaluations"]
+    evaluations = saved_state(checkpoint)["history"]["evaluations"]
     assert len(evaluations) >= 4
-    best_step = saved_state(checkpoint)["best_step"]
+    best_step = saved_state(checkpoint)["history"]["best_step"]
     best = load_file(half / f"checkpoints/best_{best_step:08d}/weights.safetensors")
 
     assert f"resumed from {checkpoint.name}" in rlhf(name, f"run_dir={half}")
@@ -388,7 +388,7 @@ def test_rl_runs_resume_with_their_evaluations_or_keep_their_best_weights(rlhf, 
         return
     expected = read_metrics(whole)
     assert_same_metrics(read_metrics(half)[:6], expected[:6])  # later iterations amplify another CPU's rounding
-    kept = saved_state(max(half.glob("checkpoints/step_*")))["evaluations"]
+    kept = saved_state(max(half.glob("checkpoints/step_*")))["history"]["evaluations"]
     assert [evaluation["iteration"] for evaluation in kept[:10]] == list(range(10))
     for found, stored in zip(kept, evaluations, strict=False):
         assert found["values"]["reward/model"] == stored["values"]["reward/model"]

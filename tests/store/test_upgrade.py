@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from rlhf_cli.runs.directory import acquire, freeze
 from rlhf_cli.runs.manifest import begin
 from rlhf_cli.runs.plan import Step
 from rlhf_cli.runs.stored_run import StoredRun
+from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.run_files import read_choices
 from rlhf_cli.store.upgrade import MANIFEST_VERSION, RENAMED_METRICS, upgrade_loop_state
@@ -184,9 +186,22 @@ def test_a_stored_notice_gets_todays_code_in_the_manifest_and_in_a_checkpoint(ve
     assert upgrade_loop_state({"step": 1, "alarms": [[code, 0, "text"]]})["alarms"] == [[today, 0, "text"]]
 
 
+def test_a_stored_loop_state_fills_the_history_and_keeps_its_grading(tmp_path):
+    unpack("0.11.0", tmp_path)
+    (path,) = Path("runs/ppo").glob("checkpoints/step_*/loop_state.json")
+    stored = json.loads(path.read_text())["loop"] | {"sound_step": 3, "grading": {"math": 9}}
+    upgraded = upgrade_loop_state(stored)
+    today = asdict(PpoState(""))
+    assert upgraded.keys() - {"alarms"} == today.keys()
+    assert upgraded["history"].keys() == today["history"].keys()
+    assert (upgraded["history"]["eligible_step"], upgraded["grading"]) == (3, {"math": 9})
+    assert upgraded["history"]["watched"] == stored["watched"] != []
+    assert upgrade_loop_state(upgraded) == upgraded
+
+
 def test_the_first_loop_state_gets_the_tiers_of_its_crashes():
     evaluation = {"iteration": 0, "values": {"reward": [1.0, 0.0], "kl": [0.0, 0.0]}, "crashed": [1]}
-    (upgraded,) = upgrade_loop_state({"iteration": 1, "evaluations": [evaluation]})["evaluations"]
+    (upgraded,) = upgrade_loop_state({"iteration": 1, "evaluations": [evaluation]})["history"]["evaluations"]
     assert upgraded["tiers"] == {"reward": [Tier.ORDINARY, Tier.CRASHED]}
 
 
@@ -195,7 +210,7 @@ def test_the_first_loop_state_gets_the_tiers_of_its_crashes():
 )
 def test_phrases_that_were_counted_by_characters_are_measured_again(version, phrase, is_kept):
     state = upgrade_loop_state({"version": version, "iteration": 1, "eval_baseline": {"phrases": {phrase: 1.0}}})
-    assert bool(state["eval_baseline"]) is is_kept
+    assert bool(state["history"]["eval_baseline"]) is is_kept
 
 
 @pytest.mark.parametrize(("has_checkpoint", "release"), [(True, "0.3.0"), (False, __version__)])

@@ -19,7 +19,7 @@ def monitor_of(stage="ppo", sources=(MODEL,), more=(), **options):
 def evaluate(monitor, iteration, values, **metrics):
     """Add an evaluation with these values by measure and prompt. Returns its metrics, with any alarms."""
     monitor.state.iteration = iteration
-    monitor.state.evaluations.append({"iteration": iteration, "values": values, "tiers": {}, "scale": [0, 1]})
+    monitor.state.history.evaluations.append({"iteration": iteration, "values": values, "tiers": {}, "scale": [0, 1]})
     known = [value for value in values["reward"] if value is not None]
     metrics = {f"eval_{name}": value for name, value in {"reward": fmean(known or [0.0]), **metrics}.items()}
     monitor.check_evaluation(metrics, lambda other_step: None)

@@ -35,7 +35,7 @@ def only_rank():
 class State:
     number: int = 0
     best_step: int | None = None
-    sound_step: int | None = None
+    eligible_step: int | None = None
     data_digest: str = "data"
     num_code_changes: int = 0
 
@@ -85,7 +85,7 @@ class StandInRun:
                 state.best_step = state.number
             elif state.best_step:
                 self.checkpointer.keep_weights(self.source, state.number, state.best_step)
-                state.sound_step = state.number
+                state.eligible_step = state.number
             self.checkpointer.after_step(state.number, is_last=state.number == num_steps)
         self.checkpointer.after_training()
         return self

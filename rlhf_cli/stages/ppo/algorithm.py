@@ -73,6 +73,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
 
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
     inherited, lines = from_main(lambda: branch_state(run.automatic, len(prompts.train), state.data_digest))
+    state.history.eval_moments = inherited.pop("eval_moments", None)
     vars(state).update(inherited)  # a checkpoint replaces them
     loop = start_loop(run, bundle, prompts, state, PpoLoop)
     describe_start(loop, lines)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -51,19 +52,21 @@ class Handover(NamedTuple):
 def store_statistics(run_dir: Path, state: Any) -> None:
     """Keep the few numbers that a branch needs and that the metrics lack."""
     try:
-        write_json(run_dir / STATISTICS, _statistics(vars(state)))
+        write_json(run_dir / STATISTICS, _statistics(asdict(state)))
     except OSError as error:
         notify("write_failed", f"could not write {STATISTICS} for ppo.continue_from: {error}")
 
 
 def _statistics(state: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: state[name] for name in ("moments", "eval_moments", "data_digest")}
+    return {name: state[name] for name in ("moments", "data_digest")} | {
+        "eval_moments": state["history"]["eval_moments"]
+    }
 
 
 def _of_checkpoint(checkpoint: Path) -> Handover:
     stored = read_json_object(checkpoint / BRANCH / BRANCH_STATE, f"; delete {checkpoint / BRANCH}")
     state = upgrade_loop_state(stored["loop"])
-    statistics = {} if stored["has_later_edits"] or "eval_moments" not in state else _statistics(state)
+    statistics = {} if stored["has_later_edits"] or "eval_moments" not in state["history"] else _statistics(state)
     iteration = state["iteration"]
     return Handover(iteration, iteration, state["cursor"], state["kl_coef"], statistics, state["grading"])
 

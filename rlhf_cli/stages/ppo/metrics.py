@@ -43,7 +43,7 @@ def report_iteration(
         symptoms.pop("equal_rewards", None)  # it does not only compare within groups
     alarms = due_alarms(symptoms, loop.state, config.ppo.num_iterations) | find_bonus_alarm(scores)
     alarms = with_constant_tasks(alarms, config, scores, loop.state)
-    watched = loop.state.watched if loop.state.iteration > CRITIC_ITERATIONS else []
+    watched = loop.state.history.watched if loop.state.iteration > CRITIC_ITERATIONS else []
     alarms |= find_ppo_alarms(kl, watched) | find_mask_alarm(config.ppo, line.get(MASKED_TOKENS, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources)), alarms, gap)
     loop.store_responses(samples, scores, response_columns(batch))

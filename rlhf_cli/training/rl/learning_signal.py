@@ -48,10 +48,10 @@ def find_symptoms(config: RewardMaximizingConfig, samples: Sequence[Sample], sco
 
 def due_alarms(symptoms: Mapping[str, str], state: RlState, num_iterations: int) -> dict[str, str]:
     """Keep the symptoms that every iteration has had in the state, and return their alarms once there is evidence."""
-    state.symptoms = [key for key in symptoms if state.iteration == 1 or key in state.symptoms]
+    state.history.symptoms = [key for key in symptoms if state.iteration == 1 or key in state.history.symptoms]
     if state.iteration < min(ENOUGH_ITERATIONS, num_iterations) and state.episodes < ENOUGH_RESPONSES:
         return {}
-    by_alarm = groupby(state.symptoms, lambda key: key.partition("/")[0])
+    by_alarm = groupby(state.history.symptoms, lambda key: key.partition("/")[0])
     return {alarm: "; ".join(symptoms[key] for key in keys) for alarm, keys in by_alarm}
 
 
@@ -64,8 +64,8 @@ def with_constant_tasks(
     sources = config.reward.sources
     for number, (name, source) in enumerate(zip(source_names(sources), sources, strict=True)):
         if source.weight and source.where:
-            seen = RunningMoments(**state.task_moments.get(name, {})).updated(scores.by_source[name])
-            state.task_moments[name] = seen._asdict()
+            seen = RunningMoments(**state.history.task_moments.get(name, {})).updated(scores.by_source[name])
+            state.history.task_moments[name] = seen._asdict()
             if seen.count >= enough and not seen.has_spread:
                 messages.append(_describe_constant(name, number, source, seen.mean))
     return alarms | {"constant_source": "; ".join(messages)} if messages else alarms

@@ -84,6 +84,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
         self.models = models
         self.run = run
         self.state = state
+        self.history = state.history
         self.generator = generator
         self.checkpointer = checkpointer
         self.monitor = Monitor(self.config, state)
@@ -108,22 +109,22 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
         """Open the logs of metrics and responses, and delete what a lost attempt wrote after the current state."""
         run = self.run
         state = self.state
-        begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
+        begun = self.history.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1
         log = run.open_log(last_written if begun else -1)
         if run.ranks.is_main:
             for iteration, path in evaluation_files(run.run_dir).items():
-                if iteration > state.evaluated:  # this attempt may evaluate at other iterations
+                if iteration > self.history.evaluated:  # this attempt may evaluate at other iterations
                     path.unlink()
             limits = (self.config.iterations.num_iterations, self.config.logging.max_rollouts_mb)
             self._rollout_log = RolloutLog(run.run_dir, state.iteration, *limits)
         return log
 
     def _measure_probe(self) -> list[float]:
-        return measure_probe(self.passes, self.state.probe, self.generator.prompts)
+        return measure_probe(self.passes, self.history.probe, self.generator.prompts)
 
     def train(self, iterate: Callable[[], None], generate_ahead: GenerateAhead | None = None) -> bool:
-        """Run the remaining iterations, or stop at an alarm (`state.halted`).
+        """Run the remaining iterations, or stop at an alarm (`self.history.halted`).
 
         Args:
             iterate: Runs one iteration and calls `finish_iteration` and `report`. It may raise StopRequested, if the
@@ -144,7 +145,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
         was_evaluated = False
         while not stopped:
             try:
-                was_evaluated = state.evaluated == state.iteration
+                was_evaluated = self.history.evaluated == state.iteration
                 self.clock.reset()
                 self.generator.counts = Counts()
                 self._generate_ahead(generate_ahead)
@@ -173,14 +174,14 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
             self.checkpointer.after_training(has_changed=not was_evaluated and self._ends_with_extra_candidate())
         if self.log is not None:
             self.log.close(interrupted=stopped)
-        if state.halted and not stopped:
+        if self.history.halted and not stopped:
             run.say(f"stopped by an alarm after iteration {state.iteration}")
         return not stopped
 
     def _ends_with_extra_candidate(self) -> bool:
         """Whether the final evaluation counts for the result, and an extended run might not repeat it."""
         plan = self.config.selection
-        if plan is None or not plan.chooses or not plan.keeps_best or self.state.halted:
+        if plan is None or not plan.chooses or not plan.keeps_best or self.history.halted:
             return False
         every = self.config.train.eval_every
         return isinstance(every, Unset) or every == 0 or self.state.iteration % every > 0
@@ -189,10 +190,10 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
 
     def note_initial_policy(self, samples: Sequence[Sample]) -> None:
         """Measure the policy on some of its first responses. Call it before each update; only the first one counts."""
-        state = self.state
-        if state.iteration == 0 and not state.probe:
-            state.probe = make_probe(samples)
-            state.first_probe = self._measure_probe()
+        history = self.history
+        if self.state.iteration == 0 and not history.probe:
+            history.probe = make_probe(samples)
+            history.first_probe = self._measure_probe()
 
     def finish_iteration(self, samples: Sequence[Sample], steps: int, work: Work) -> dict[str, Any]:
         """Advance the state by an iteration that trained on `samples` for `steps` optimizer steps.
@@ -242,7 +243,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
         state = self.state
         if gap is not None:
             line |= gap.metrics
-            state.engine_fault = gap.fault
+            self.history.engine_fault = gap.fault
         line |= self.models.rewards.take_metrics()
         line = {name: value for name, value in line.items() if not math.isnan(value)}  # such as a mean of no scores
         state.line = line
@@ -366,13 +367,14 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
     def _note_evaluation(self, metrics: dict[str, float]) -> None:
         """Print an evaluation, check it for alarms, and save the weights if they may be needed."""
         state = self.state
+        history = self.history
         if self.run.display is not None:
             show_evaluation(self.run.display, self.config.selection, state, metrics)
         self.monitor.check_evaluation(metrics, self._save_weights)
-        if state.iteration in (state.best_step, state.sound_step):
-            state.sound_probe = self._measure_probe() if state.probe else []
-        if state.iteration == state.best_step:
-            state.best_probe = state.sound_probe
+        if state.iteration in (history.best_step, history.eligible_step):
+            history.eligible_probe = self._measure_probe() if history.probe else []
+        if state.iteration == history.best_step:
+            history.best_probe = history.eligible_probe
 
     def _save_weights(self, other_step: int | None) -> None:
         self.checkpointer.keep_weights(self.checkpointer.policy_weights, self.state.iteration, other_step)
@@ -412,7 +414,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
             self.models.outputs(policies),
             describe,
             outdated=FURTHER_POLICIES,
-            keeps_final_state=self.config.models.keeps_final_state and not state.halted,
+            keeps_final_state=self.config.models.keeps_final_state and not self.history.halted,
         )
         if run.ranks.is_main:
             delivery.show(written, findings)

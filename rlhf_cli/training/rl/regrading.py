@@ -20,10 +20,10 @@ def forget_regraded_scores(state: RlState, checkpoint: Path | None, config: RlCo
     """Treat a regraded reward and other prompts like an edited reward, and evaluate again. All ranks call it."""
     num_data_changes = count_data_changes(run)
     has_new_data = state.num_data_changes < num_data_changes
-    if has_new_data and any("row_number" in row for row in state.probe):
-        state.probe = []  # its images are those of the old rows
-    is_evaluated = bool(state.evaluations) or state.best_step is None
-    if is_evaluated and (state.halted or state.evaluated >= config.iterations.num_iterations):
+    if has_new_data and any("row_number" in row for row in state.history.probe):
+        state.history.probe = []  # its images are those of the old rows
+    is_evaluated = bool(state.history.evaluations) or state.history.best_step is None
+    if is_evaluated and (state.history.halted or state.history.evaluated >= config.iterations.num_iterations):
         return  # nothing more is scored; the state keeps its versions, in case the run is extended
     # Without a checkpoint, RAFT may have stored the scores of its first iteration.
     stored = state.grading if checkpoint else from_main(lambda: read_manifest(run.run_dir).get("grading", GRADING))
@@ -35,17 +35,17 @@ def forget_regraded_scores(state: RlState, checkpoint: Path | None, config: RlCo
         causes.append("the data is parsed differently")
         state.num_data_changes = num_data_changes
         for name in ("eval_kl_per_token", "eval_divergence"):
-            state.first_eval.pop(name, None)
-        state.last_eval = {}
-        state.initial_tax_loss = None
+            state.history.first_eval.pop(name, None)
+        state.history.last_eval = {}
+        state.history.initial_tax_loss = None
     if not causes:
         return
     step = state.num_scored_steps
     message = f"from iteration {step + 1} on, {', and '.join(causes)}"
     message += ". Earlier scores are not comparable, so the reward statistics and the best evaluation are reset"
-    if state.best_step:
-        state.earlier_best_step = state.best_step
-        message += f"; {EARLIER_BEST}/ will hold the best policy so far, from iteration {state.best_step}"
+    if state.history.best_step:
+        state.history.earlier_best_step = state.history.best_step
+        message += f"; {EARLIER_BEST}/ will hold the best policy so far, from iteration {state.history.best_step}"
     state.forget_scores()
     _request_evaluation(state, run.run_dir)
     run.edited_options.append("reward.sources")
@@ -54,12 +54,12 @@ def forget_regraded_scores(state: RlState, checkpoint: Path | None, config: RlCo
 
 def _request_evaluation(state: RlState, run_dir: Path) -> None:
     """Have the current policy evaluated, so that the run can fall back on it."""
-    state.needs_evaluation = True
+    state.history.needs_evaluation = True
     if state.is_training:
-        state.evaluated = state.iteration  # these weights belong to no iteration, so the update is finished first
+        state.history.evaluated = state.iteration  # these weights belong to no iteration, so the update comes first
         return
-    state.evaluated = min(state.evaluated, state.iteration - 1)
+    state.history.evaluated = min(state.history.evaluated, state.iteration - 1)
     if state.iteration == 0:
-        state.first_eval = {}
+        state.history.first_eval = {}
     elif state.line is None:  # the loop replaces the logged line, so that each iteration has one
         state.line = from_main(lambda: logged_without_evaluation(run_dir, state.iteration)) or None

@@ -46,9 +46,9 @@ class RlCheckpointer(Checkpointer):
         """Return how many copies of the policy the run may still write outside its checkpoints."""
         plan = models.config.selection
         count = 1 if models.average is None else 2
-        if plan is not None and plan.keeps_best:  # the best and the last sound one, which may also wait on the disk
+        if plan is not None and plan.keeps_best:  # the best and the last eligible one, which may also wait on the disk
             count += 2 if self.policy_weights.hold is not None else 4
-        if self._state.earlier_best_step is not None:
+        if self._state.history.earlier_best_step is not None:
             count += 1
         if models.config.models.saves_every_policy:
             count += models.config.iterations.num_iterations - self._state.iteration

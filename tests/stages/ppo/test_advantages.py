@@ -248,7 +248,7 @@ def test_a_collapse_is_noticed_in_a_run_of_few_iterations(metric: str, values: l
     found = []
     for value in values:
         monitor.watch(USUAL | {metric: value})
-        watched = monitor.state.watched
+        watched = monitor.state.history.watched
         found.append(len(alarms_for(watched, separator_drop=0.5)))
         assert "separator_drop" not in alarms_for(watched), "it is off by default"
     assert found == [0, 0, 0, 0, 1]

@@ -13,6 +13,7 @@ from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.training.rl.state import History
 from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, assert_same_run, equal, rows, said, weights
 
@@ -173,7 +174,8 @@ def test_unscored_responses_are_not_compared(ppo, root, tmp_path):
     assert "best_iteration" not in metrics
     assert (metrics.get("eval_reward_before"), metrics["eval_reward"]) == (None, -90)
     assert not any("worse" in name for name in alarms(run_dir))
-    first, last = (found["values"] for found in saved_state(run_dir / "checkpoints/step_00000001")["evaluations"])
+    history = saved_state(run_dir / "checkpoints/step_00000001")["history"]
+    first, last = (found["values"] for found in history["evaluations"])
     assert first["reward"] == first["score"] == [None] * 9
     assert last["reward"] == [None] * 2 + [-90] * 7
     assert last["score"][:2] == [None] * 2
@@ -253,9 +255,10 @@ def test_the_kl_limit_applies_at_the_temperature_of_training(ppo, tmp_path):
 
 
 def test_edited_code_starts_new_statistics():
-    state = PpoState("", moments={"count": 9}, eval_moments={"count": 3}, watched=[{"reward": 1.0, "KL": 2.0}])
+    history = History(eval_moments={"count": 3}, watched=[{"reward": 1.0, "KL": 2.0}])
+    state = PpoState("", moments={"count": 9}, history=history)
     state.forget_scores()
-    assert (state.moments, state.eval_moments, state.watched) == (None, None, [{"KL": 2.0}])
+    assert (state.moments, state.history.eval_moments, state.history.watched) == (None, None, [{"KL": 2.0}])
 
 
 @pytest.mark.exhaustive

@@ -89,8 +89,9 @@ def test_a_branch_begins_where_its_parent_ended(ppo, tmp_path, kind):
     assert is_untrained_copy(branch, parent)
     assert is_untrained_copy(branch, parent, "critic")
     before, after = last_state(parent), last_state(branch)
-    assert after["first_eval"]["eval_kl"] == pytest.approx(before["last_eval"]["eval_kl"], abs=1e-4)
-    assert abs(after["first_eval"]["eval_kl"]) > 1e-3
+    first_kl = after["history"]["first_eval"]["eval_kl"]
+    assert first_kl == pytest.approx(before["history"]["last_eval"]["eval_kl"], abs=1e-4)
+    assert abs(first_kl) > 1e-3
     assert after["moments"]["count"] == 12
     assert lines(branch)[0]["objective/kl_coef"] == before["kl_coef"] != 0.05
     assert "were trained on" not in said(branch)

@@ -104,4 +104,4 @@ def test_training_counts_responses_and_allows_for_chance_among_few_prompts(group
         samples = [replace(empty, ending=ending, group=i // group_size) for i, ending in enumerate(endings)]
         monitor.watch({LENGTH: 9, "separator ratio": 0.2 * (not fraction)}, samples)
         monitor.check_iteration({}, {})
-    assert monitor.state.raised == alarms
+    assert monitor.state.history.raised == alarms

@@ -151,7 +151,7 @@ def replay(job, stage="ppo", parts=lambda rewards: [rewards], **options):
         responses = [response_of(job.text(step, i)) for i in range(N)]
         _, metrics = record_evaluation(monitor.config, state, step, by_source, responses, [kl] * N)
         monitor.check_evaluation(metrics | {"eval_length": 10 + step}, save_weights)
-        if state.halted:
+        if state.history.halted:
             break
     outcome = choose_outcome(monitor.config, state)
     assert outcome.iteration in kept | {state.iteration}
@@ -228,7 +228,7 @@ def test_an_option_changes_one_number_of_the_rule(name, alarms, result):
 @pytest.mark.parametrize(("limit", "warns"), [(0.25, True), (0.5, False)])
 def test_the_alarm_of_a_sign_follows_its_limit(limit, warns):
     _, monitor = replay(BROKEN["loops in a sixth"], alarms={"repetition_rise": limit})
-    assert monitor.state.raised == ["repetition_rise"] * warns
+    assert monitor.state.history.raised == ["repetition_rise"] * warns
 
 
 @pytest.mark.parametrize("name", JOBS)
@@ -304,9 +304,11 @@ def test_training_confirms_a_collapse_on_few_held_out_prompts(options, in_traini
     state = monitor.state
     state.iteration = 1
     values = {monitor.config.selection.measure: [1.0] * 10}
-    state.evaluations = [{"iteration": number, "values": values, "tiers": {}, "scale": [0, 1]} for number in (0, 1)]
-    state.evaluations[-1]["signs"] = {"repetition_rise": 0.7}
-    state.watched = [{"repetition_rise": in_training, "prompts": count}]
+    state.history.evaluations = [
+        {"iteration": number, "values": values, "tiers": {}, "scale": [0, 1]} for number in (0, 1)
+    ]
+    state.history.evaluations[-1]["signs"] = {"repetition_rise": 0.7}
+    state.history.watched = [{"repetition_rise": in_training, "prompts": count}]
     assert bool(find_failure(monitor.config, state, choose_outcome(monitor.config, state))) == fails
 
 
@@ -322,7 +324,7 @@ def test_a_last_policy_with_a_caveat_is_not_routine():
     assert not replay(BROKEN["blanks"], result="last")[0].is_routine
     assert not replay(Job(), ema=0.9)[0].is_routine
     _, monitor = replay(BROKEN["blanks"])
-    monitor.state.best_step = monitor.state.sound_step = None
+    monitor.state.history.best_step = monitor.state.history.eligible_step = None
     assert not choose_outcome(monitor.config, monitor.state).is_routine
 
 
@@ -383,7 +385,7 @@ def test_the_responses_of_the_last_policy_do_not_pass_for_those_of_its_average(t
 
 def test_a_run_that_recovers_from_a_divergence_has_not_collapsed():
     outcome, monitor = replay(Job(mixed((0, 1, 0, 0, 0), loop), gains=(0, -3, 1, 2, 3)))
-    assert "diverged" in monitor.state.raised
+    assert "diverged" in monitor.state.history.raised
     assert not selection_entry(monitor.config, monitor.state, outcome, {})["collapsed"]
 
 
@@ -451,7 +453,7 @@ def test_a_shared_phrase_has_four_words_in_any_script(opening, is_collapse):
 
 def test_a_collapsed_result_says_so_if_no_other_policy_is_left():
     _, monitor = replay(BROKEN["blanks"])
-    monitor.state.best_step = monitor.state.sound_step = None
+    monitor.state.history.best_step = monitor.state.history.eligible_step = None
     assert "No trained policy is eligible" in choose_outcome(monitor.config, monitor.state).reason
 
 

@@ -50,11 +50,11 @@ def run_observed(ranks, is_separate=False, is_sensitive=False, halts_at=None, **
         return run_jobs(engine, workload, jobs, *args, **kwargs)
 
     def ask_for_evaluation(monitor, *_):
-        monitor.state.needs_evaluation = monitor.config.evaluates_on_change
+        monitor.state.history.needs_evaluation = monitor.config.evaluates_on_change
 
     def check_and_halt(monitor, *args):
         check_evaluation(monitor, *args)
-        monitor.state.halted = monitor.state.iteration == halts_at
+        monitor.state.history.halted = monitor.state.iteration == halts_at
 
     with (
         mock.patch.object(driver, "run_jobs", observed),

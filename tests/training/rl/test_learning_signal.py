@@ -13,7 +13,7 @@ from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import RuleConfig
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.training.rl.learning_signal import due_alarms, find_symptoms
-from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.rl.state import History, RlState
 from tests.support.automatic import resolved
 from tests.support.ppo_models import ppo_config
 from tests.support.rl_cases import Runs, function, lines, said
@@ -81,7 +81,7 @@ def test_intended_truncation_is_not_reported():
     [(2, 32, 100, False), (3, 48, 100, True), (1, 128, 100, True), (1, 16, 1, True)],
 )
 def test_an_alarm_waits_for_enough_responses(iteration, episodes, planned, due):
-    state = RlState("", iteration=iteration, episodes=episodes, symptoms=["truncated"])
+    state = RlState("", iteration=iteration, episodes=episodes, history=History(symptoms=["truncated"]))
     assert bool(due_alarms({"truncated": "why"}, state, planned)) == due
 
 

@@ -299,9 +299,9 @@ def test_the_gain_is_the_difference_of_the_reported_rewards(first, before, after
     """The later reward of -3 sets the floor only if the initial policy has too few unpenalized responses."""
     state = RlState("", iteration=1)
     for iteration, responses in enumerate([(first, [1, 1, 1, 0, 0]), ("# # # a a", [1, 1, 1, -3, 5])]):
-        state.evaluations.append(recorded(iteration, held_out(*responses), False, *state.evaluations))
-        state.last_eval = mean_of(state.evaluations[-1]["values"]["reward"]).metrics("eval_reward")
-        state.first_eval = state.first_eval or state.last_eval
+        state.history.evaluations.append(recorded(iteration, held_out(*responses), False, *state.history.evaluations))
+        state.history.last_eval = mean_of(state.history.evaluations[-1]["values"]["reward"]).metrics("eval_reward")
+        state.history.first_eval = state.history.first_eval or state.history.last_eval
     metrics = final_metrics(SelectionPlan("reward", True, True), state, Outcome(1))
     reported = [metrics[f"eval_{name}"] for name in ("reward_before", "reward", "gain")]
     assert reported == pytest.approx([before, after, after - before])

@@ -13,6 +13,7 @@ from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.training.rl import regrading
+from rlhf_cli.training.rl.state import History
 from tests.support.family_runs import run_words
 from tests.support.handoff_models import Variant, write_model
 from tests.support.handoff_runs import Project, notices_of, rows_in
@@ -66,7 +67,7 @@ def keeping_earlier_parts(ranks, **arguments):
 @pytest.mark.exhaustive_cases("ppo")
 def test_a_regraded_run_evaluates_again_once_and_keeps_its_best_weights(stage, project, words):
     run_dir = project.run(stage, *words, f"{stage}.num_iterations=2", function=f"{__name__}:with_earlier_function")
-    assert saved_state(max(run_dir.glob("checkpoints/step_*")))["best_step"] == 1
+    assert saved_state(max(run_dir.glob("checkpoints/step_*")))["history"]["best_step"] == 1
     best = load_file(run_dir / "checkpoints/best_00000001/weights.safetensors")
     logged = read_metrics(run_dir)[2]
     for length in (3, 4):
@@ -74,7 +75,7 @@ def test_a_regraded_run_evaluates_again_once_and_keeps_its_best_weights(stage, p
         project.run(stage, *words, f"{stage}.num_iterations={length}")
 
     state = saved_state(max(run_dir.glob("checkpoints/step_*")))
-    assert [evaluation["iteration"] for evaluation in state["evaluations"]] == [2, 3]
+    assert [evaluation["iteration"] for evaluation in state["history"]["evaluations"]] == [2, 3]
     assert len(notices_of(run_dir, "scoring_changed")) == 1
     assert state["grading"] == read_manifest(run_dir)["grading"] == GRADING
     kept = load_file(run_dir / "earlier_best_policy/model.safetensors")
@@ -92,17 +93,17 @@ def test_the_version_of_an_unused_type_changes_nothing(project, words):
     run_dir = project.run("ppo", *words, function=f"{__name__}:with_earlier_math")
     project.run("ppo", *words, "ppo.num_iterations=2")
     state = saved_state(run_dir / "checkpoints/step_00000002")
-    assert [evaluation["iteration"] for evaluation in state["evaluations"]] == [0, 1]
-    assert (notices_of(run_dir, "scoring_changed"), state["earlier_best_step"]) == ([], None)
+    assert [evaluation["iteration"] for evaluation in state["history"]["evaluations"]] == [0, 1]
+    assert (notices_of(run_dir, "scoring_changed"), state["history"]["earlier_best_step"]) == ([], None)
 
 
 def test_raft_finishes_an_interrupted_update_before_it_is_evaluated_again(monkeypatch):
     monkeypatch.setattr(regrading, "count_data_changes", lambda run: 0)
-    state = RaftState("data", grading=GRADING | {"math": 1}, iteration=2, evaluated=0, tuning={})
+    state = RaftState("data", grading=GRADING | {"math": 1}, iteration=2, history=History(evaluated=0), tuning={})
     config = mock.Mock(**{"iterations.num_iterations": 5, "reward.sources": [mock.Mock(type="math")]})
     with mock.patch.object(regrading, "notify") as notify:
         regrading.forget_regraded_scores(state, "checkpoint", config, mock.Mock())
-    assert (state.evaluated, state.needs_evaluation) == (2, True)
+    assert (state.history.evaluated, state.history.needs_evaluation) == (2, True)
     assert notify.call_args.kwargs["step"] == 3
 
 

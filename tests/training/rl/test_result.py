@@ -58,8 +58,8 @@ def test_a_divergence_gives_one_notice_and_logs_all_of_its_symptoms(notice_handl
     loop = evaluated([[1.0, 1.1]])
     loop.state.iteration = 1
     signs = {"blank_rise": 0.5, "ended_drop": 0.5}
-    loop.state.evaluations.append(
-        loop.state.evaluations[0] | {"iteration": 1, "values": {"reward": [0, 0]}, "signs": signs}
+    loop.state.history.evaluations.append(
+        loop.state.history.evaluations[0] | {"iteration": 1, "values": {"reward": [0, 0]}, "signs": signs}
     )
     metrics = {}
     loop.monitor.check_evaluation(metrics, lambda other_step: True)
@@ -75,9 +75,9 @@ def test_the_reason_names_the_average_only_if_it_is_the_result():
 
 def test_result_last_writes_no_best_policy_unless_an_alarm_stops_the_run():
     loop = evaluated([0, 5, 1], result="last", alarms={"action": "stop"})
-    assert loop.state.best_step == 1
+    assert loop.state.history.best_step == 1
     assert list(Delivery(loop.models, loop.state).policies(None)) == ["model"]
-    loop.state.halted = True
+    loop.state.history.halted = True
     assert choose_outcome(loop.config, loop.state).iteration == 1
 
 
@@ -101,9 +101,9 @@ def test_shipped_recipes_follow_todays_defaults(stage):
 def test_the_best_weights_survive_if_the_order_of_the_kept_policies_changes():
     """An upgrade scores them again."""
     loop = evaluated([0, -1])
-    loop.state.evaluations[1]["values"]["reward"] = [2] * 8
+    loop.state.history.evaluations[1]["values"]["reward"] = [2] * 8
     evaluate(loop.monitor, 2, {"reward": [1] * 8})
-    assert choose_outcome(loop.config, loop.state).iteration == loop.state.best_step == 1
+    assert choose_outcome(loop.config, loop.state).iteration == loop.state.history.best_step == 1
 
 
 def test_stored_gains_follow_the_values_by_which_the_run_has_chosen(tmp_path):

@@ -6,22 +6,22 @@ import pytest
 from rlhf_cli.training.rl.evaluation.outcome import choose_outcome
 from rlhf_cli.training.rl.evaluation.verdict import find_failure
 from rlhf_cli.training.rl.learning_signal import ENOUGH_RESPONSES
-from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.rl.state import History, RlState
 from tests.support.monitored import monitor_of
 
 TRIALS = 2000
 
 
-def failure_of(config, before=(), after=(), signs=None, **entries):
+def failure_of(config, before=(), after=(), signs=None, steps=1, episodes=0, **entries):
     """The verdict after one iteration, with these held-out rewards before and after it."""
-    state = RlState("", **{"iteration": 1, "steps": 1} | entries)
+    state = RlState("", iteration=1, steps=steps, episodes=episodes, history=History(**entries))
     if len(before):
         common = {"tiers": {}, "scale": [0, 1]}
-        state.evaluations = [
+        state.history.evaluations = [
             {"iteration": 0, "values": {"reward": list(before)}, **common},
             {"iteration": 1, "values": {"reward": list(after)}, "signs": signs or {}, **common},
         ]
-        state.best_step = 0
+        state.history.best_step = 0
     return find_failure(config, state, choose_outcome(config, state))
 
 

@@ -13,7 +13,7 @@ from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.training.plan.rl.epochs import describe_epochs, with_epochs
 from rlhf_cli.training.rl.evaluation.outcome import choose_outcome
 from rlhf_cli.training.rl.evaluation.verdict import find_failure
-from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.rl.state import History, RlState
 from rlhf_cli.training.run.advice import few_steps, length_in_epochs, length_in_iterations, stronger_run
 from rlhf_cli.training.supervised.outcome import check_endings
 
@@ -45,13 +45,14 @@ GRPO_COMMANDS = {
 }
 
 
-def ended(config, rewards, signs=None, kl=0.0, **entries):
+def ended(config, rewards, signs=None, kl=0.0, episodes=0, **entries):
     """The state and outcome after evaluations with these rewards, of which the last has these signs and this KL."""
-    state = RlState("", iteration=len(rewards) - 1, steps=1, best_step=0, sound_step=len(rewards) - 2, **entries)
+    history = History(best_step=0, eligible_step=len(rewards) - 2, **entries)
+    state = RlState("", iteration=len(rewards) - 1, steps=1, episodes=episodes, history=history)
     for iteration, reward in enumerate(rewards):
         values = {config.selection.measure: [reward] * 64}
-        state.evaluations.append({"iteration": iteration, "values": values, "tiers": {}, "scale": [0, 1]})
-    state.evaluations[-1] |= {"signs": signs or {}, "kl": kl}
+        state.history.evaluations.append({"iteration": iteration, "values": values, "tiers": {}, "scale": [0, 1]})
+    state.history.evaluations[-1] |= {"signs": signs or {}, "kl": kl}
     return state, choose_outcome(config, state)
 
 

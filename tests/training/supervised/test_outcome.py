@@ -220,7 +220,7 @@ def test_a_policy_that_rl_hardly_moved(stage, run_on_ranks, tmp_path):
     strong = tmp_path / "strong"
     runs.run(strong, *options, "optim.lr=0.01", "train.save_every=1")
     assert alarms(strong) == {}
-    probe = json.loads(next(strong.glob("checkpoints/*/loop_state.json")).read_text())["loop"]["probe"]
+    probe = json.loads(next(strong.glob("checkpoints/*/loop_state.json")).read_text())["loop"]["history"]["probe"]
     tokens = [[row[name] for row in probe] for name in ("prompt_ids", "response_ids")]
     before, after = (np.concatenate(response_logprobs(place, *tokens)) for place in (runs.policy, strong))
     ratios = np.exp(after - before)

@@ -22,7 +22,7 @@ from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.supervised import dry_run
 from rlhf_cli.training.rl.evaluation.outcome import Outcome, final_metrics
-from rlhf_cli.training.rl.state import RlState
+from rlhf_cli.training.rl.state import History, RlState
 from rlhf_cli.training.supervised.loop import Loop
 from rlhf_cli.training.supervised.tax import TaxMeter, paired_tax, within_training_memory
 from rlhf_cli.training.supervised.text import TextReader
@@ -137,7 +137,7 @@ def measure(rows, state, run_dir):
     run = mock.Mock(run_dir=run_dir, ranks=mock.Mock(device=torch.device("cpu"), data_size=1))
     text = mock.Mock(rows=rows, micro_batch_size=2)
     text.logprobs = lambda engine, window: [(-1.0 * rows.row(index).input_ids[1:]).tolist() for index in window]
-    return TaxMeter(text, state, run).evaluate(None, state.iteration), [
+    return TaxMeter(text, state.history, run).evaluate(None, state.iteration), [
         notice.message for notice in notices.handler.notices
     ]
 
@@ -159,16 +159,16 @@ def test_other_text_is_not_compared_with_the_baseline(tmp_path):
     state = RlState("")
     first, _ = measure(token_rows([0, 1], [0, 2], digests=[1, 2]), state, tmp_path)
     state.iteration = 1
-    state.first_eval = first | {"eval_loss": 1.5}
-    state.last_eval, (warning,) = measure(token_rows([0, 1], [0, 3], digests=[1, 3]), state, tmp_path)
+    state.history.first_eval = first | {"eval_loss": 1.5}
+    state.history.last_eval, (warning,) = measure(token_rows([0, 1], [0, 3], digests=[1, 3]), state, tmp_path)
     assert "eval.tax_path" in warning
     assert "alignment_tax" not in final_metrics(None, state, Outcome(1))
 
 
 def test_a_run_of_an_earlier_release_has_a_tax_without_an_error(tmp_path):
-    state = RlState("", iteration=2, initial_tax_loss=1.0)
+    state = RlState("", iteration=2, history=History(initial_tax_loss=1.0))
     metrics, _ = measure(token_rows([0, 1], [0, 2], digests=[1, 2]), state, tmp_path)
-    state.last_eval = metrics | {"eval_loss": metrics["eval_tax_loss"]}
+    state.history.last_eval = metrics | {"eval_loss": metrics["eval_tax_loss"]}
     final = final_metrics(None, state, Outcome(2))
     assert final["alignment_tax"] == 0.5
     assert "alignment_tax_stderr" not in final

@@ -23,12 +23,12 @@ def describe_length(state: RlState, metrics: Mapping[str, float], whose: str) ->
         metrics: The evaluation of the result.
         whose: Names the policy of that evaluation.
     """
-    if "eval_length" in metrics and "eval_length" in state.first_eval:
-        change = f"{state.first_eval['eval_length']:.1f} → {metrics['eval_length']:.1f}"
+    if "eval_length" in metrics and "eval_length" in state.history.first_eval:
+        change = f"{state.history.first_eval['eval_length']:.1f} → {metrics['eval_length']:.1f}"
         return [f"held-out responses of {whose}: mean length {change} tokens"]
-    if state.evaluations or len(state.watched) < 2:
+    if state.history.evaluations or len(state.history.watched) < 2:
         return []
-    change = f"{state.watched[0][LENGTH]:.1f} → {state.watched[-1][LENGTH]:.1f}"
+    change = f"{state.history.watched[0][LENGTH]:.1f} → {state.history.watched[-1][LENGTH]:.1f}"
     return [f"training responses, from iteration 1 to {state.iteration}: mean length {change} tokens"]
 
 

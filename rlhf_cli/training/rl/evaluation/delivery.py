@@ -38,6 +38,7 @@ class Delivery:
         self.models = models
         self.config = models.config
         self.state = state
+        self.history = state.history
         self.outcome = choose_outcome(self.config, state)
         self.metrics = final_metrics(self.config.selection, state, self.outcome)
         self.kept_policies = self._kept_policies()
@@ -66,7 +67,7 @@ class Delivery:
         return policies | {name: load_weights(iteration) for name, iteration in self.kept_policies.items()}
 
     def _kept_policies(self) -> dict[str, int]:
-        kept = {BEST: saved_best(self.config, self.state, self.outcome), EARLIER_BEST: self.state.earlier_best_step}
+        kept = {BEST: saved_best(self.config, self.state, self.outcome), EARLIER_BEST: self.history.earlier_best_step}
         return {name: iteration for name, iteration in kept.items() if iteration is not None}
 
     def check(self, measure_probe: Callable[[], list[float]], advice: str) -> None:
@@ -76,26 +77,27 @@ class Delivery:
             advice: What to change if the policy has hardly moved.
         """
         state = self.state
+        history = self.history
         iteration = self.outcome.iteration
         run = self.models.run
         losses = [line["loss"] for line in read_metrics(run.run_dir) if "loss" in line] if run.ranks.is_main else []
         if failure := find_failure(self.config, state, self.outcome, losses):
             fail_result(failure)
-        if not state.probe:
+        if not history.probe:
             return
         probe = measure_probe() if iteration == state.iteration else self._kept_probe()
         if not probe:
             return
         if iteration != state.iteration:
             advice = f"It is from iteration {iteration} of {state.iteration}; compare it with {LAST}/"
-        elif "equal_rewards" in state.symptoms:
+        elif "equal_rewards" in history.symptoms:
             advice = "Its rewards were all equal, so more training will not help; see the alarm equal_rewards"
-        movement = policy_movement(np.array(state.first_probe), np.array(probe), len(state.probe))
+        movement = policy_movement(np.array(history.first_probe), np.array(probe), len(history.probe))
         check_movement(run, iteration, movement, advice)
 
     def _kept_probe(self) -> list[float]:
-        state = self.state
-        return state.best_probe if self.outcome.iteration == state.best_step else state.sound_probe
+        history = self.history
+        return history.best_probe if self.outcome.iteration == history.best_step else history.eligible_probe
 
     def show(self, directories: Collection[str], findings: Sequence[str]) -> None:
         """Print the closing lines. Only rank 0 calls it."""
@@ -111,8 +113,8 @@ class Delivery:
         if plan is not None and shows_last:
             last = describe_last_policy(state, outcome, plan.measure, run.run_dir / LAST)
             result.append(f"{last}\n{outcome.advice}")
-        if BEST in directories and state.best_step is not None:
-            best = describe_kept(self.config, state, BEST, state.best_step)
+        if BEST in directories and self.history.best_step is not None:
+            best = describe_kept(self.config, state, BEST, self.history.best_step)
             result.append(f"{best} {why_not_best(self.config, state, outcome)}".rstrip())
         run.show_closing_lines(result, [*self._describe(directories), *findings])
 
@@ -141,7 +143,7 @@ class Delivery:
             lines.append(f"{AVERAGED}/ is the moving average (ppo.ema, not evaluated) at iteration {state.iteration}.")
         if EARLIER_BEST in directories:
             lines.append(
-                f"{EARLIER_BEST}/ is from iteration {state.earlier_best_step}, the best by the earlier scores."
+                f"{EARLIER_BEST}/ is from iteration {self.history.earlier_best_step}, the best by the earlier scores."
             )
         if CRITIC in directories and self.outcome.iteration != state.iteration:
             lines.append(f"critic/ belongs to {LAST}/.")

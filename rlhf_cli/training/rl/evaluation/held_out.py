@@ -96,7 +96,7 @@ class HeldOutPrompts:
         return Distance(kl, fmean(sample.num_sampled for sample in samples))
 
     def measure(self, samples: Sequence[Sample], state: RlState) -> dict[str, float]:
-        """Score the responses, add them to `state.evaluations` and samples/eval_N.jsonl, and return their metrics.
+        """Score the responses, add them to the history and samples/eval_N.jsonl, and return their metrics.
 
         Raises:
             StopRequested: It may then be called again.
@@ -109,21 +109,21 @@ class HeldOutPrompts:
         kl = self._kl(samples, self.sampling.temperature) if self.config.evaluates_kl else None
         responses = [Response.of(sample) for sample in samples]
         scores, metrics = record_evaluation(self.config, state, state.iteration, by_source, responses, kl, distance)
-        evaluation = state.evaluations[-1]
+        evaluation = state.history.evaluations[-1]
         selected_by = self.config.selection.measure if self.config.selection else None
-        assert state.eval_baseline is not None
-        signs = count_signs(responses, state.eval_baseline).by_response
+        assert state.history.eval_baseline is not None
+        signs = count_signs(responses, state.history.eval_baseline).by_response
         verdicts = verdicts_of(self.config.reward.sources, [scores])
         correct = verdicts[0] if verdicts else None
         if self.passes.run.ranks.is_main:
-            numbers = value_columns(self.config, evaluation, state.evaluations[0])
+            numbers = value_columns(self.config, evaluation, state.history.evaluations[0])
             columns: dict[str, Sequence[object]] = {**numbers, "signs": signs, **self._prompt_columns()}
             if correct is not None:
                 columns["correct"] = correct
             rows = response_rows(self.config, models.format, samples, scores, columns)
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
-        metrics["eval_matched_distinct_2"] = matched_distinct_2(samples, state.first_eval.get("eval_length"))
+        metrics["eval_matched_distinct_2"] = matched_distinct_2(samples, state.history.first_eval.get("eval_length"))
         metrics["eval_overlap"] = overlap([sample.text_ids.tolist() for sample in samples])
         measures = [name for name in ("reward", selected_by) if name in evaluation["values"]]
         means = {name: by_prompt(evaluation, evaluation["values"][name]) for name in measures}
@@ -161,10 +161,10 @@ def record_evaluation(
         distance: At the temperature of training, if `responses` and `kl` are from another. The limits apply to it.
     """
     selected_by = config.selection.measure if config.selection else None
-    moments = RunningMoments(**state.eval_moments or {})
+    moments = RunningMoments(**state.history.eval_moments or {})
     scores = shape(config.scoring.for_evaluation, by_source, responses, moments, is_held_out=True)
-    state.eval_moments = scores.moments._asdict()
-    earlier = [each for each in state.evaluations if each["iteration"] < iteration]
+    state.history.eval_moments = scores.moments._asdict()
+    earlier = [each for each in state.history.evaluations if each["iteration"] < iteration]
     evaluation = evaluation_of(iteration, scores, selected_by == "score")
     evaluation["samples_per_prompt"] = config.eval.samples_per_prompt
     if kl is not None:
@@ -176,11 +176,11 @@ def record_evaluation(
         distance = Distance(mean_of(kl).mean, fmean(response.num_tokens for response in responses))
     if iteration and config.selection is not None:
         evaluation["kl"], evaluation["length"] = _drift(config, state, iteration, distance)
-    state.eval_baseline = state.eval_baseline or baseline_of(responses)
-    evaluation["signs"] = count_signs(responses, state.eval_baseline).rises
-    state.evaluations = [*earlier, evaluation]
-    apply_floor(state.evaluations)
-    if gain := paired_gain(state.evaluations, iteration, selected_by):
+    state.history.eval_baseline = state.history.eval_baseline or baseline_of(responses)
+    evaluation["signs"] = count_signs(responses, state.history.eval_baseline).rises
+    state.history.evaluations = [*earlier, evaluation]
+    apply_floor(state.history.evaluations)
+    if gain := paired_gain(state.history.evaluations, iteration, selected_by):
         metrics |= gain.metrics("eval_gain")
     for measure in ("reward", selected_by, "kl"):
         if measure in evaluation["values"]:
@@ -190,13 +190,14 @@ def record_evaluation(
 
 def _drift(config: RlConfig, state: RlState, iteration: int, distance: Distance | None) -> Distance:
     """Return the part of an evaluation's distance that training has added."""
+    watched = state.history.watched
     if distance is not None:
         now, length = distance
-        start = state.first_eval.get("eval_training_kl", state.first_eval.get("eval_kl", 0.0))
-    elif state.watched and iteration == state.iteration:  # greedy responses give no estimate, but those of training do
-        now = state.watched[-1][KL]
-        start = state.watched[0][KL]
-        length = state.watched[-1][LENGTH]
+        start = state.history.first_eval.get("eval_training_kl", state.history.first_eval.get("eval_kl", 0.0))
+    elif watched and iteration == state.iteration:  # greedy responses give no estimate, but those of training do
+        now = watched[-1][KL]
+        start = watched[0][KL]
+        length = watched[-1][LENGTH]
     else:
         return Distance(0.0, 0.0)
     # A branch starts at the KL of its parent's training, which counts. The distance to another model does not.
@@ -219,12 +220,12 @@ def update_stored_values(config: RlConfig, state: RlState, run_dir: Path) -> Non
     Sweeps and reports rank a run by these gains.
     """
     files = evaluation_files(run_dir)
-    for evaluation in state.evaluations:
+    for evaluation in state.history.evaluations:
         path = files.get(evaluation["iteration"])
         if path is None:
             continue
         rows = read_rows(path, lambda row: "gain" in row)[0]
-        columns = value_columns(config, evaluation, state.evaluations[0])
+        columns = value_columns(config, evaluation, state.history.evaluations[0])
         if {len(values) for values in columns.values()} != {len(rows)}:
             continue
         updated = [row | {name: values[i] for name, values in columns.items()} for i, row in enumerate(rows)]
@@ -238,7 +239,7 @@ def open_tax_meter(models: Models, state: RlState) -> TaxMeter | None:
     rows = load_tax_text(config.eval, config.data, models.bundle, models.positions, models.run)
     if rows is None:
         return None
-    return TaxMeter(TextReader(rows, models.pad_id, config.train.micro_batch_size), state, models.run)
+    return TaxMeter(TextReader(rows, models.pad_id, config.train.micro_batch_size), state.history, models.run)
 
 
 def tax_metrics(meter: TaxMeter, policy: Engine, iteration: int) -> dict[str, float]:

@@ -59,8 +59,8 @@ def choice_of(config: RlConfig, state: RlState) -> Choice:
     assert plan.measure is not None
     assert config.alarms is not None
     signs = sign_limits(config.alarms) if config.has_learned_reward else {}
-    steps = {state.best_step, state.sound_step, state.iteration}
-    candidates = [evaluation for evaluation in state.evaluations if evaluation["iteration"] in steps]
+    steps = {state.history.best_step, state.history.eligible_step, state.iteration}
+    candidates = [evaluation for evaluation in state.history.evaluations if evaluation["iteration"] in steps]
     return choose(candidates, Rule(plan.measure, config.max_kl, signs))
 
 
@@ -73,10 +73,10 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     is_average = config.models.ema_decay is not None
     if is_average:
         last = f"the moving average (ppo.ema, not evaluated) that ends at {last}"
-    if not state.evaluations:
+    if not state.history.evaluations:
         advice = f"To compare it with earlier policies and keep the best, {HOLD_OUT}."
         return Outcome(state.iteration, False, f"{last}. No prompts were held out.", advice if plan.measure else "")
-    if plan.measure is None or evaluation_at(state.evaluations, state.iteration) is None:
+    if plan.measure is None or evaluation_at(state.history.evaluations, state.iteration) is None:
         return Outcome(state.iteration, False, f"{last}. It has no held-out reward to compare.")
     choice = choice_of(config, state)
     faults = choice.faults[state.iteration]
@@ -99,17 +99,18 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
 
 def _policy_before_alarm(state: RlState, faults: Faults) -> int | None:
     """Return the trained policy to which a stopped run returns. A sign that may be intended is no reason to return."""
-    may_be_intended = not MAY_BE_INTENDED.isdisjoint(state.raised) and not disqualifying(faults)
-    if not state.halted or state.best_step is None or may_be_intended:
+    may_be_intended = not MAY_BE_INTENDED.isdisjoint(state.history.raised) and not disqualifying(faults)
+    if not state.history.halted or state.history.best_step is None or may_be_intended:
         return None
-    return state.best_step or state.sound_step or None
+    return state.history.best_step or state.history.eligible_step or None
 
 
 def saved_best(config: RlConfig, state: RlState, outcome: Outcome) -> int | None:
     """Return the iteration of best_policy/; None if the run saves none."""
     plan = config.selection
-    is_saved = plan is not None and (plan.saves_best or state.halted)
-    return state.best_step if is_saved and state.best_step not in (state.iteration, outcome.iteration) else None
+    is_saved = plan is not None and (plan.saves_best or state.history.halted)
+    best = state.history.best_step
+    return best if is_saved and best not in (state.iteration, outcome.iteration) else None
 
 
 def turning_off(stage: str, faults: Faults) -> str:
@@ -126,11 +127,11 @@ def _why_last(state: RlState, measure: str, faults: Faults) -> str:
         return f" No trained policy is eligible, so it is delivered although {', and '.join(faults.values())}."
     if faults:
         return f" It may have collapsed, since {', and '.join(faults.values())}."
-    last = state.evaluations[-1]
+    last = state.history.evaluations[-1]
     count = num_scored(last, measure)
     if not count:
         return f" None of its held-out responses has a score for eval_{measure}, so it could not be compared."
-    if not has_enough_scores(last, state.evaluations, measure):
+    if not has_enough_scores(last, state.history.evaluations, measure):
         return f" Only {count} of its {len(last['values'][measure])} held-out responses could be scored and compared."
     return ""
 
@@ -139,7 +140,7 @@ def _why_earlier(state: RlState, measure: str, choice: Choice) -> str:
     clauses = []
     faults = disqualifying(choice.faults[state.iteration])
     if choice.last_eligible is not None and choice.last_eligible != choice.result:
-        by_iteration = {evaluation["iteration"]: evaluation for evaluation in state.evaluations}
+        by_iteration = {evaluation["iteration"]: evaluation for evaluation in state.history.evaluations}
         lead = difference(by_iteration[choice.result], by_iteration[choice.last_eligible], measure)
         rival = f"the last eligible policy (iteration {choice.last_eligible})" if faults else "the last policy"
         clauses.append(f"it beats {rival} by {describe(lead)} in eval_{measure}")
@@ -157,8 +158,8 @@ def _advice(stage: str, faults: Faults) -> str:
 
 def _has_diverged(state: RlState, measure: str | None) -> bool:
     """Whether training has diverged, and has not recovered to a clear gain since."""
-    gain = paired_gain(state.evaluations, state.iteration, measure)
-    return DIVERGED in state.raised and not (gain is not None and gain.exceeds(RECOVERED_ERRORS))
+    gain = paired_gain(state.history.evaluations, state.iteration, measure)
+    return DIVERGED in state.history.raised and not (gain is not None and gain.exceeds(RECOVERED_ERRORS))
 
 
 def selection_entry(
@@ -180,16 +181,17 @@ def selection_entry(
 
 def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) -> dict[str, float]:
     """The evaluation of the result, the first one's values as ..._before, and the totals of the run."""
-    metrics = dict(state.last_eval)
+    history = state.history
+    metrics = dict(history.last_eval)
     if outcome.is_kept:
-        metrics = dict(state.best_eval if outcome.iteration == state.best_step else state.sound_eval)
-    if outcome.is_kept or (plan is not None and plan.names_iteration and state.best_step is not None):
+        metrics = dict(history.best_eval if outcome.iteration == history.best_step else history.eligible_eval)
+    if outcome.is_kept or (plan is not None and plan.names_iteration and history.best_step is not None):
         metrics["best_iteration"] = float(outcome.iteration)
-    if "eval_loss" in metrics and state.initial_tax_loss is not None:
-        metrics["alignment_tax"] = metrics["eval_loss"] - state.initial_tax_loss
+    if "eval_loss" in metrics and history.initial_tax_loss is not None:
+        metrics["alignment_tax"] = metrics["eval_loss"] - history.initial_tax_loss
     for name in COMPARED_WITH_START:
-        if name in metrics and name in state.first_eval and (name != "eval_kl" or state.first_eval[name]):
-            metrics[f"{name}_before"] = state.first_eval[name]
+        if name in metrics and name in history.first_eval and (name != "eval_kl" or history.first_eval[name]):
+            metrics[f"{name}_before"] = history.first_eval[name]
     if plan is not None and plan.measure is not None:
         metrics |= _gain_metrics(state, outcome.iteration, plan.measure)
     return metrics | {
@@ -205,13 +207,13 @@ def _gain_metrics(state: RlState, iteration: int, measure: str) -> dict[str, flo
     """Return the gain of the result with the two means behind it, and the last policy's gain if that is another."""
     metrics: dict[str, float] = {}
     for step, suffix in ((iteration, ""), (0, "_before")):
-        evaluation = evaluation_at(state.evaluations, step)
+        evaluation = evaluation_at(state.history.evaluations, step)
         for name in dict.fromkeys(["reward", measure]):
             if evaluation is not None and num_scored(evaluation, name):  # `apply_floor` may have lowered them since
                 metrics[f"eval_{name}{suffix}"] = mean_in(evaluation, name).mean
-    if gain := paired_gain(state.evaluations, iteration, measure):
+    if gain := paired_gain(state.history.evaluations, iteration, measure):
         metrics |= gain.metrics("eval_gain")
-    last_gain = paired_gain(state.evaluations, state.iteration, measure)
+    last_gain = paired_gain(state.history.evaluations, state.iteration, measure)
     if last_gain and iteration != state.iteration:
         metrics |= last_gain.metrics("last_policy_gain")
     return metrics

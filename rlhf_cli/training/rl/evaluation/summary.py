@@ -28,7 +28,7 @@ def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState
     cells = {"reward": with_error(named.get("reward"), None)}
     cells["KL"] = kl_cell(named["kl"], named.get("kl_stderr")) if "kl" in named else None
     cells["length"] = with_error(named.get("length"), None, 0)
-    if plan and state.iteration and (gain := paired_gain(state.evaluations, state.iteration, plan.measure)):
+    if plan and state.iteration and (gain := paired_gain(state.history.evaluations, state.iteration, plan.measure)):
         labels = {"reward": "gain", "score": "gain after penalties"}
         measure = str(plan.measure)
         cells[labels.get(measure, f"gain in {measure_name(measure)}")] = with_error(gain.mean, gain.stderr)
@@ -41,13 +41,13 @@ def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState
 def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: Mapping[str, float]) -> list[str]:
     """Return the first closing lines: the result's gain, and its gains in the other reward sources."""
     measure = config.selection.measure if config.selection else None
-    gain = paired_gain(state.evaluations, outcome.iteration, measure)
+    gain = paired_gain(state.history.evaluations, outcome.iteration, measure)
     whose = "last_policy/ (not the average): " if config.models.ema_decay is not None and not outcome.is_kept else ""
     if measure is None or gain is None:
         line = whose + describe_metrics(metrics)
         if config.eval.select_by and (value := metrics.get(f"eval_{measure}")) is not None:
             line += f", {config.eval.select_by} {value:.3f}"
-        has_changed = state.num_code_changes or state.num_data_changes or state.earlier_best_step is not None
+        has_changed = state.num_code_changes or state.num_data_changes or state.history.earlier_best_step is not None
         return [f"{line}; the gain is unknown, since the reward or the data has changed" if has_changed else line]
     measured = measure_name(measure) if config.eval.select_by else f"training {measure_name(measure)}"
     facts = [f"95% interval on {gain.num_values} held-out prompts"] if gain.stderr is not None else []
@@ -57,7 +57,7 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
     facts += [f"{label} {metrics[name]:.2f}" for name, label in labels.items() if name in metrics]
     subject = f"{whose}gain in {measured}" + (f" over {parent}" if parent else "")
     lines = [", ".join([f"{subject}: {with_interval(gain)}", *facts])]
-    others = {name: paired_gain(state.evaluations, outcome.iteration, name) for name in _sources(state)}
+    others = {name: paired_gain(state.history.evaluations, outcome.iteration, name) for name in _sources(state)}
     others.pop(measure, None)
     by_source = [f"gain in {measure_name(name)}: {with_interval(other)}" for name, other in others.items() if other]
     return [*lines, "; ".join(by_source)] if by_source else lines
@@ -65,9 +65,9 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
 
 def describe_last_policy(state: RlState, outcome: Outcome, measure: str | None, path: Path) -> str:
     """Describe a last policy that is not the result, with two of its responses. Those with its fault come first."""
-    gain = paired_gain(state.evaluations, state.iteration, measure)
+    gain = paired_gain(state.history.evaluations, state.iteration, measure)
     facts = [] if gain is None else [f"gain {with_interval(gain)}"]
-    title = ", ".join([f"The last policy is {path}", *facts, *_truncated(state.last_eval)])
+    title = ", ".join([f"The last policy is {path}", *facts, *_truncated(state.history.last_eval)])
     file = evaluation_files(path.parent).get(state.iteration)
     responses = list(stream_responses(file)) if file else []
     responses.sort(key=lambda response: not outcome.faults.keys() & response.row.get("signs", ()))
@@ -78,7 +78,7 @@ def describe_kept(config: RlConfig, state: RlState, directory: str, iteration: i
     """Say which policy a directory beside model/ holds."""
     if iteration == 0:
         return f"{directory}/ is the initial policy, without any of this run's training."
-    gain = paired_gain(state.evaluations, iteration, config.selection.measure if config.selection else None)
+    gain = paired_gain(state.history.evaluations, iteration, config.selection.measure if config.selection else None)
     return f"{directory}/ is from iteration {iteration}" + ("." if gain is None else f", gain {with_interval(gain)}.")
 
 
@@ -88,8 +88,8 @@ def why_not_best(config: RlConfig, state: RlState, outcome: Outcome) -> str:
     assert plan is not None
     if not plan.chooses:
         return f"It is the best one within the limits, which {config.stage}.result=last does not deliver."
-    best = evaluation_at(state.evaluations, state.best_step)
-    result = evaluation_at(state.evaluations, outcome.iteration)
+    best = evaluation_at(state.history.evaluations, state.history.best_step)
+    result = evaluation_at(state.history.evaluations, outcome.iteration)
     if best is None or result is None or plan.measure is None:
         return ""
     lead = difference(best, result, plan.measure)
@@ -113,5 +113,5 @@ def _truncated(metrics: Mapping[str, float]) -> list[str]:
 
 def _sources(state: RlState) -> list[str]:
     """The measures of the reward sources, if there are several."""
-    names = [name for each in state.evaluations[-1:] for name in each["values"] if name.startswith("reward/")]
+    names = [name for each in state.history.evaluations[-1:] for name in each["values"] if name.startswith("reward/")]
     return names if len(names) > 1 else []

@@ -28,8 +28,8 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
     Args:
         losses: Of the iterations. They decide in a stage that optimizes no reward.
     """
-    if state.engine_fault:
-        return f"the responses of iteration {state.iteration} are not the policy's, since {state.engine_fault}"
+    if state.history.engine_fault:
+        return f"the responses of iteration {state.iteration} are not the policy's, since {state.history.engine_fault}"
     plan = config.selection
     advice = f"Run it again in a new run_dir with {lower_rate(config.optim.lr)}"
     if plan is None:
@@ -40,7 +40,7 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
         longer = length_in_iterations(config).advice
         return f"it had nothing to learn from: {cause}. Check the reward on samples/, or train for longer {longer}"
     name, fall = _fall(state, outcome.iteration, plan.measure)
-    if DIVERGED in state.raised and fall.mean > 0:
+    if DIVERGED in state.history.raised and fall.mean > 0:
         return f"training has diverged, and {name} fell by {describe(fall)}. {advice}"
     if fall.is_clear:
         return f"model/ is worse than the initial policy: {name} fell by {describe(fall)}. {advice}"
@@ -49,7 +49,7 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
         problem = f"model/ is ineligible: {', and '.join(faults.values())}"
     elif faults:
         problem = f"model/ may have collapsed: {', and '.join(faults.values())}"
-    elif state.halted and state.best_step is not None and not outcome.is_kept:
+    elif state.history.halted and state.history.best_step is not None and not outcome.is_kept:
         problem = "an alarm stopped the run, and model/ is the policy that raised it"
     else:
         return None
@@ -71,10 +71,10 @@ def _clear_faults(config: RlConfig, state: RlState, iteration: int) -> Faults:
     plan = config.selection
     if plan is None or config.alarms is None or not config.has_learned_reward:
         return {}
-    evaluation = evaluation_at(state.evaluations, iteration)
+    evaluation = evaluation_at(state.history.evaluations, iteration)
     rises = evaluation.get("signs", {}) if evaluation else {}
     count: float = count_prompts(evaluation) if evaluation else 0
-    in_training = state.watched[-1] if iteration == state.iteration and state.watched else {}
+    in_training = state.history.watched[-1] if iteration == state.iteration and state.history.watched else {}
     together = count + in_training.get(NUM_PROMPTS, 0)
     if count < FEWEST_CLEAR and in_training:
         rises = in_training
@@ -98,17 +98,17 @@ def _why_no_gradient(config: RlConfig, state: RlState) -> str | None:
         return None
     if state.steps == 0:
         return f"none of its {state.episodes:,} responses was trained on"
-    if "equal_rewards" in state.symptoms and not config.has_other_signal and config.ptx is None:
+    if "equal_rewards" in state.history.symptoms and not config.has_other_signal and config.ptx is None:
         return f"all of its {state.episodes:,} responses had the same reward as those that they were compared with"
     return None
 
 
 def _fall(state: RlState, iteration: int, measure: str | None) -> tuple[str, Mean]:
     """Return the reward that a policy has lost: on held-out prompts if there are enough, and else in training."""
-    gain = paired_gain(state.evaluations, iteration, measure)
+    gain = paired_gain(state.history.evaluations, iteration, measure)
     if gain is not None and gain.num_values >= FEWEST_CLEAR:
         return f"eval_{measure}", gain._replace(mean=-gain.mean)
-    ends = [line for line in (*state.watched[:1], *state.watched[-1:]) if REWARD_ERROR in line]
+    ends = [line for line in (*state.history.watched[:1], *state.history.watched[-1:]) if REWARD_ERROR in line]
     if iteration != state.iteration or len(ends) < 2:
         return "", Mean(0.0, None, 0)
     first, last = ends

@@ -53,7 +53,7 @@ class Checkpointer:
 
     Args:
         state: The loop's state, a dataclass of JSON values. Its `number` names a checkpoint and never falls. The
-            weights of its `best_step` and `sound_step` are kept.
+            weights of its `best_step` and `eligible_step`, or those of its `history`, are kept.
 
     Attributes:
         resumed_from: The checkpoint that `restore` has found, if any.
@@ -63,6 +63,7 @@ class Checkpointer:
         self.resumed_from: Path | None = None
         self._run = run
         self._state = state
+        self._history = getattr(state, "history", state)
         self._save_every = run.config.train.save_every
         self._kept = KeptWeights(run.run_dir, run.ranks)
         self._parts: Callable[[], Parts] = dict
@@ -118,6 +119,7 @@ class Checkpointer:
         earlier = [Notice(*stored) for stored in saved.pop("alarms", [])]
         notices.handler.restore(notice for notice in earlier if notice.kind.lifetime != notices.CHECK)
         notices.handler.save()
+        vars(self._history).update(saved.pop("history", {}))
         vars(self._state).update(saved)
 
     def attach(self, parts: Callable[[], Parts], result_bytes: Callable[[], int]) -> bool:
@@ -173,7 +175,7 @@ class Checkpointer:
         return sum(part.num_bytes for part in self._parts().values())
 
     def _kept_steps(self) -> set[int]:
-        return kept_steps(vars(self._state))
+        return kept_steps(vars(self._history))
 
     def _save(self, keep: int) -> None:
         """Write a checkpoint with the weights that it refers to, and delete all but the newest `keep`."""
@@ -232,7 +234,7 @@ class Checkpointer:
         Args:
             other_step: An earlier step whose weights are still needed.
         """
-        other_steps = kept_steps(vars(self._state) | {"best_step": other_step, "sound_step": None})
+        other_steps = kept_steps(vars(self._history) | {"best_step": other_step, "eligible_step": None})
         self._kept.keep(source, step, other_steps)
 
     def load_weights(self, step: int) -> Weights:

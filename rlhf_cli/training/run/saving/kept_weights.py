@@ -31,8 +31,9 @@ def best_dir(run_dir: Path, step: int) -> Path:
 
 
 def kept_steps(state: Mapping[str, Any]) -> set[int]:
-    """Return the steps whose weights a loop's state refers to."""
-    return {state[name] for name in ("best_step", "sound_step", "earlier_best_step") if state.get(name) is not None}
+    """Return the steps whose weights a loop's state refers to. The RL loop has them in its `history`."""
+    steps = map(state.get("history", state).get, ("best_step", "eligible_step", "earlier_best_step"))
+    return {step for step in steps if step is not None}
 
 
 class KeptWeights:
