@@ -24,6 +24,7 @@ from deepspeed.runtime.zero.offload_config import OffloadStateTypeEnum
 from deepspeed.runtime.zero.partition_parameters import ZeroParamStatus
 from pydantic import ValidationError
 from torch import nn
+from torch.profiler import record_function
 
 from rlhf_cli.distributed import in_place
 from rlhf_cli.distributed.gradient_buffers import GradientBuffers
@@ -83,6 +84,7 @@ class Engine:
         """Whether a step with an infinite gradient is the fp16 loss scaler at work, and no failure."""
         return bool(self.inner.fp16_enabled())
 
+    @record_function("forward")
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the model. The ranks of a sequence-parallel group pass the same inputs, and get the same output."""
         if self.ranks.sequence is not None:
@@ -111,6 +113,7 @@ class Engine:
             if parameter.ds_status == ZeroParamStatus.AVAILABLE and not is_needed:
                 parameter.partition()
 
+    @record_function("backward")
     def backward(self, loss: torch.Tensor) -> None:
         """Add the gradient of loss () to what has gathered since the last step.
 
@@ -126,6 +129,7 @@ class Engine:
             self._release_cpu_memory()
         self._has_gradients = True
 
+    @record_function("optimizer step")
     def step(self, lr: float) -> torch.Tensor:
         """Clip, update every parameter with this learning rate, and clear the gradient.
 

@@ -168,9 +168,10 @@ def out_of_memory(error: BaseException | None) -> BaseException | None:
 
 @contextmanager
 def memory_phase(name: str) -> Iterator[None]:
-    """Attribute running out of memory inside to this phase. The innermost one counts, and TRAINING outside of any."""
+    """Name a phase for the profiler and for running out of memory. The innermost counts, or else TRAINING."""
     try:
-        yield
+        with torch.profiler.record_function(name):
+            yield
     except Exception as error:
         if (cause := out_of_memory(error)) is not None:
             vars(cause).setdefault(PHASE, name)

@@ -74,6 +74,9 @@ class ParallelConfig(Options):
         ge=1,
         affects_result=False,
     )
+    profile_step: int | None = opt(
+        None, "write torch's profiler trace of this step, or in RL iteration, to logs/", ge=1, affects_result=False
+    )
 
     def data_size(self, world_size: int) -> int:
         """How many different micro-batches run at the same time on so many ranks."""

@@ -12,6 +12,8 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from torch.profiler import record_function
+
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.distributed.process import StopRequested
@@ -56,6 +58,7 @@ from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.scoring import CollectingFailed
 from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.run.advice import length_in_iterations, stronger_run
+from rlhf_cli.training.run.profiler import profiling
 from rlhf_cli.training.run.session import Run
 
 GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]
@@ -148,16 +151,17 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
                 was_evaluated = self.history.evaluated == state.iteration
                 self.clock.reset()
                 self.generator.counts = Counts()
-                self._generate_ahead(generate_ahead)
-                self._evaluate_if_due()
-                if self.monitor.is_last:
-                    break
-                if run.display is not None and state.iteration == first_iteration:
-                    run.display.restart_clock(self._seconds_ahead())
-                if not self.ahead:  # a separate evaluation is not part of the batch's rollout metrics
-                    self.generator.counts = Counts()
-                self.clock.lap("other")
-                iterate()
+                with profiling(run, state.iteration + 1, self.config.train.profile_step):
+                    self._generate_ahead(generate_ahead)
+                    self._evaluate_if_due()
+                    if self.monitor.is_last:
+                        break
+                    if run.display is not None and state.iteration == first_iteration:
+                        run.display.restart_clock(self._seconds_ahead())
+                    if not self.ahead:  # a separate evaluation is not part of the batch's rollout metrics
+                        self.generator.counts = Counts()
+                    self.clock.lap("other")
+                    iterate()
                 stopped = run.stop_requested()
                 self._add_time("other")
             except StopRequested:
@@ -349,6 +353,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
                 self.log.write(state.line)
             state.line = None
 
+    @record_function("evaluation")
     def evaluate(self) -> dict[str, float]:
         """Return the eval_... metrics of held-out prompts and text, the same on every rank. Raises StopRequested."""
         metrics = {}

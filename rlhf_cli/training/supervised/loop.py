@@ -28,6 +28,7 @@ from rlhf_cli.options.schema import TrainConfig
 from rlhf_cli.reporting.metrics import PeakFlops, peak_memory_gb
 from rlhf_cli.training.finite import check_finite
 from rlhf_cli.training.run.movement import Movement
+from rlhf_cli.training.run.profiler import profiling
 from rlhf_cli.training.run.saving.checkpointer import Checkpointer
 from rlhf_cli.training.run.session import Run, TrainingConfig
 from rlhf_cli.training.supervised.samples import SampleWriter
@@ -257,7 +258,8 @@ class Loop:
             if 0 < config.early_stopping.patience <= state.evaluations_without_gain:
                 return "early_stopped"
             self.engine = self.next_engine(self.engine, state.step)
-            line, stop = self._step()
+            with profiling(self.run, state.step + 1, config.profile_step):
+                line, stop = self._step()
             notices.handler.collect()
             last = state.step == total_steps
             due = last or (eval_every > 0 and state.step % eval_every == 0)
