@@ -180,6 +180,10 @@ def _gain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
         without("token_budget", fast, "train.micro_batch_size=1"),
         without("partial_recomputation", fast, CHECKPOINTING),
     ]
+    if num_ranks > 1:
+        overlap = "deepspeed.json.zero_optimization.overlap_comm"
+        overlapped = Case("zero2_overlap", "sft", [*_with_layout(packed, "zero2"), f"{overlap}=true"])
+        cases += [overlapped, without("overlap", overlapped, f"{overlap}=false")]
     if size != SIZES["tiny"]:  # a CPU would take minutes
         long_rows = Case("long_rows", "sft", long)
         cases += [long_rows, without("cudnn", long_rows, DENSE_MASK)]

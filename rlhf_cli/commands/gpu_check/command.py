@@ -36,10 +36,10 @@ usage: rlhf check-gpu [--quick] [size=auto] [cases=NAME,...] [run_dir=DIR] [key=
 It trains models with random weights on random text, so nothing is downloaded. It begins with the chain of sft, rm,
 merge-lora, ppo and raft, whose runs choose their own memory options and generation engine. It times SFT with ZeRO-3,
 GRPO with the built-in engine and, if vLLM is installed, GRPO with vLLM. It measures the gain of each fast path: varlen
-attention, cuDNN for long rows, compilation, the token budget and partial recomputation. On small models, it then checks
-the results of a stop and resume, sliding windows, sequence parallelism, offloading, QLoRA, experts with LoRA under
-ZeRO-3, images, DPO, KTO, distillation, shared prompts, tools and ppo.lag. The estimated time on GPUs is an hour. The
-models are deleted afterwards; size=8b needs 120 GB of disk space meanwhile.
+attention, cuDNN for long rows, compilation, the token budget, partial recomputation and, on several GPUs, ZeRO-2's
+overlap_comm. On small models, it then checks the results of a stop and resume, sliding windows, sequence parallelism,
+offloading, QLoRA, experts with LoRA under ZeRO-3, images, DPO, KTO, distillation, shared prompts, tools and ppo.lag.
+The estimated time on GPUs is an hour. The models are deleted afterwards; size=8b needs 120 GB of disk space meanwhile.
 The exit code is 1 if a run or a check fails, or if a run finds that a fast path or its generation engine is wrong.
 Attach report.txt to a bug report."""
 FLAGS = ("--quick",)

@@ -83,6 +83,16 @@ def test_every_case_composes_and_follows_its_baseline(tmp_path):
         cases.select(cases.all_cases(tmp_path, SIZES["8b"], num_ranks=3, has_vllm=True), ["sequence_parallel"])
 
 
+def test_several_ranks_compare_zero2_with_and_without_overlap(tmp_path):
+    def zero(case):
+        settings = compose_stage(case.stage, case.overrides).config.deepspeed.zero
+        return settings["stage"], settings["overlap_comm"]
+
+    found = cases.select(cases.all_cases(tmp_path, SIZES["8b"], num_ranks=2, has_vllm=False), ["without_overlap"])
+    assert list(map(zero, found)) == [(2, True), (2, False)]
+    assert "without_overlap" not in [case.name for case in cases.all_cases(tmp_path, SIZES["8b"], 1, has_vllm=False)]
+
+
 def test_only_the_chain_leaves_its_memory_options_to_the_run(tmp_path):
     fixed = {"deepspeed", "model.gradient_checkpointing", "model.tiled_mlp"}
     for case in cases.all_cases(tmp_path, SIZES["8b"], num_ranks=8, has_vllm=True):
