@@ -4,7 +4,7 @@
 #   scripts/test.sh --slow    the rest: types, the manual and all other tests
 #   scripts/test.sh --all     both
 #   scripts/test.sh --quick   format, lint and the core tests, without the runs
-#   scripts/test.sh --cuda    tests/cuda: torch's CUDA build without a GPU, in its own environment .venv-cuda
+#   scripts/test.sh --cuda    tests/cuda: torch's CUDA build on real or null GPUs, in its own environment .venv-cuda
 # Other arguments go to pytest. A selection, as in `scripts/test.sh -k resume`, searches all tests.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."

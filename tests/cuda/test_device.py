@@ -46,8 +46,8 @@ def check_rules():
         inputs.sum().item()
 
 
-def test_devices_copies_generators_memory_and_graphs(node):
-    call(node._replace(gpu_bytes=GIB), check_rules)
+def test_devices_copies_generators_memory_and_graphs(null_node):
+    call(null_node._replace(gpu_bytes=GIB), check_rules)
 
 
 def attention_errors():
@@ -72,10 +72,10 @@ def attention_errors():
     return [((found - expected).norm() / expected.norm()).item() for found, expected in pairs]
 
 
-def test_attention_equals_that_of_the_cpu(node):
-    assert max(call(node, attention_errors)) < 0.01
+def test_attention_equals_that_of_the_cpu(null_node):
+    assert max(call(null_node, attention_errors)) < 0.01
     kernels = {f"_scaled_dot_product_{name}_attention_backward" for name in ("flash", "efficient")}
-    assert kernels <= set(node.events.read_text().split())
+    assert kernels <= set(null_node.events.read_text().split())
 
 
 def check_collectives():
@@ -102,9 +102,9 @@ def check_collectives():
     dist.all_reduce(torch.ones(1 + rank, device="cuda"))
 
 
-def test_collectives(node):
+def test_collectives(null_node):
     program = f"import {__name__} as test; test.check_collectives()"
     torchrun = ["torchrun", "--nproc-per-node=3", "--master-addr=127.0.0.1", "--no-python"]
-    output = run(node._replace(num_gpus=3), [*torchrun, sys.executable, "-c", program], exit_code=1)
+    output = run(null_node._replace(num_gpus=3), [*torchrun, sys.executable, "-c", program], exit_code=1)
     assert output.count(" agrees") == 3, output
     assert "the ranks' collectives differ" in output

@@ -9,7 +9,7 @@ import pytest
 from rlhf_cli.common import notices
 from rlhf_cli.distributed import ranks as distributed
 from tests.support.family_runs import FamilyRuns, run_words
-from tests.support.null_cuda.node import EVENTS_VARIABLE, Node
+from tests.support.null_cuda.node import EVENTS_VARIABLE
 from tests.support.null_runs import call, fallbacks, logged
 
 pytestmark = pytest.mark.timeout(1800)
@@ -41,7 +41,7 @@ def run_all(jobs):
 
 
 @pytest.fixture(scope="module")
-def finished(device_folder, tmp_path_factory):
+def finished(usual_node, tmp_path_factory):
     """finished(family, stage) -> its FamilyRuns, the run's directory, and the run's events."""
     families = {name: FamilyRuns(name, tmp_path_factory.mktemp(name), None) for name in NAMES}
     jobs = [
@@ -49,7 +49,7 @@ def finished(device_folder, tmp_path_factory):
         for runs in families.values()
         for stage, words in WORDS.items()
     ]
-    failures = call(Node(device_folder), run_all, jobs)
+    failures = call(usual_node, run_all, jobs)
 
     def find(name, stage):
         run_dir = families[name].folder / stage

@@ -160,13 +160,13 @@ def build_and_interpret():
 
 
 @pytest.mark.parametrize("architecture", [80, 90])
-def test_kernels_are_built_once_and_equal_their_formulas(node, architecture):
-    earlier = set(node.folder.glob(ASSEMBLIES))
-    builds, errors = call(node._replace(architecture=architecture), build_and_interpret)
+def test_kernels_are_built_once_and_equal_their_formulas(null_node, architecture):
+    earlier = set(null_node.folder.glob(ASSEMBLIES))
+    builds, errors = call(null_node._replace(architecture=architecture), build_and_interpret)
     assert builds == {function.__name__: 1 for function in cases()}
     assert errors == pytest.approx(dict.fromkeys(builds, 0), abs=0.02), "bf16 rounds by up to 0.8%"
     assert errors["_noisy_argmax"] == 0
-    assemblies = [path.read_text() for path in set(node.folder.glob(ASSEMBLIES)) - earlier]
+    assemblies = [path.read_text() for path in set(null_node.folder.glob(ASSEMBLIES)) - earlier]
     assert sum(f".target sm_{architecture}" in text for text in assemblies) >= len(builds)
     hashing = [text for text in assemblies if str(sampling.MIX_32[0]) in text]
     assert hashing

@@ -1,4 +1,4 @@
-"""The environment in which a command finds null GPUs."""
+"""The environment in which a command finds null GPUs, or real ones."""
 
 import os
 from pathlib import Path
@@ -7,6 +7,7 @@ from typing import NamedTuple
 GIB = 2**30
 CUDA_OF_DRIVER = {"550.54.15": 12040, "580.65.06": 13000}
 EVENTS_VARIABLE = "NULL_CUDA_EVENTS"
+STARTUP = Path(__file__).parent / "startup"
 
 
 class Node(NamedTuple):
@@ -20,6 +21,7 @@ class Node(NamedTuple):
         events: A file to which each process appends, once each, the names of its CUDA operations, "graph" if it replays
             one, and "compiled" if it launches a kernel of Inductor.
         nccl_failure: While this file exists, the next all-reduce in bf16 deletes it and runs out of memory.
+        real_gpus: The ids of the GPUs that may replace the null ones.
     """
 
     folder: Path
@@ -31,15 +33,30 @@ class Node(NamedTuple):
     cpu_bytes: int = 6 * GIB
     events: Path = Path(os.devnull)
     nccl_failure: Path | None = None
+    real_gpus: tuple[str, ...] = ()
+
+    @property
+    def is_real(self):
+        """Whether there are enough real GPUs, and the node has no trait that only the null device can be given."""
+        usual = Node(self.folder, self.num_gpus, events=self.events, real_gpus=self.real_gpus)
+        return self == usual and self.num_gpus <= len(self.real_gpus)
 
     def environment(self):
         """Return this process's variables, changed for the node."""
+        if self.is_real:
+            paths = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
+            visible = ",".join(self.real_gpus[: self.num_gpus])
+            return os.environ | {
+                "CUDA_VISIBLE_DEVICES": visible,
+                "PYTHONPATH": paths,
+                EVENTS_VARIABLE: str(self.events),
+            }
         variables = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
         searched_first = {
             "LD_PRELOAD": self.folder / "libcuda.so.1",
             "LD_LIBRARY_PATH": self.folder,
             "PATH": self.folder,
-            "PYTHONPATH": Path(__file__).parent / "startup",
+            "PYTHONPATH": STARTUP,
         }
         for name, path in searched_first.items():
             variables[name] = os.pathsep.join(filter(None, [str(path), variables.get(name)]))

@@ -1,10 +1,11 @@
-"""Give the null device its numbers as soon as a process has imported torch.
+"""Give the null device its numbers, or watch a real GPU, as soon as a process has imported torch.
 
 Importing torch here instead would hide whether a program sets torch's variables in time.
 """
 
 import importlib
 import importlib.machinery
+import os
 import sys
 from pathlib import Path
 
@@ -15,7 +16,8 @@ class TorchLoader(importlib.machinery.SourceFileLoader):
     def exec_module(self, module):
         super().exec_module(module)
         sys.path.append(str(ROOT))
-        importlib.import_module("tests.support.null_cuda.values").install()
+        name = "values" if "NULL_CUDA_GPUS" in os.environ else "recording"
+        importlib.import_module(f"tests.support.null_cuda.{name}").install()
 
 
 class TorchFinder:
