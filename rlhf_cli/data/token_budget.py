@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from itertools import count
+from typing import NamedTuple
 
 import numpy as np
 
@@ -20,27 +21,17 @@ Split = list[list[list[int]]]  # [rank][micro-batch] = indices
 Tokens = list[list[int]]  # [rank][micro-batch]
 
 
-class TokenBudget(int):
-    """The value of train.micro_batch_tokens after the memory plan has completed it.
+class TokenBudget(NamedTuple):
+    """The size of a pass, as the memory plan has chosen it.
 
     Attributes:
         pass_tokens: The fixed cost of a pass, as the number of tokens that take as long.
         max_sequences: A further limit on the mean number of sequences per pass.
     """
 
-    pass_tokens: int
-    max_sequences: int | None
-
-    def __new__(cls, tokens: int, pass_tokens: int = 0, max_sequences: int | None = None) -> TokenBudget:
-        budget = super().__new__(cls, tokens)
-        budget.pass_tokens = pass_tokens
-        budget.max_sequences = max_sequences
-        return budget
-
-
-def planned_budget(micro_batch_tokens: object) -> TokenBudget | None:
-    """Return the budget in a planned config, or None if its micro-batches are counted in rows."""
-    return micro_batch_tokens if isinstance(micro_batch_tokens, TokenBudget) else None
+    tokens: int
+    pass_tokens: int = 0
+    max_sequences: int | None = None
 
 
 def split_text(
@@ -59,7 +50,7 @@ def split_text(
     if pack_length is None:
         by_rank = split_responses(rows, np.ones_like(lengths), lengths, world_size, budget)
         return [[[[row] for row in micro_batch] for micro_batch in passes] for passes in by_rank]
-    capacity = min(pack_length, max(budget, int(lengths.max(initial=0))))
+    capacity = min(pack_length, max(budget.tokens, int(lengths.max(initial=0))))
 
     def divide(num_passes: int) -> tuple[list[list[MicroBatch]], Tokens]:
         if flatten:
@@ -131,7 +122,7 @@ def _fastest[SplitT](
         divide: Gives the division into so many passes per rank, and the tokens of each.
         sizes: The tokens of each row, shape (G,).
     """
-    limit = max(budget, int(sizes.max(initial=0)))
+    limit = max(budget.tokens, int(sizes.max(initial=0)))
     tokens_per_rank = int(sizes.sum()) / world_size
     most = max(1, math.ceil(len(sizes) / world_size))  # a row in each pass
     num_passes = max(1, min_passes, math.ceil(tokens_per_rank / limit))

@@ -55,25 +55,16 @@ class PassLimit(NamedTuple):
     fraction: float
 
 
-class PlannedRecomputation(float):
+class PlannedRecomputation(NamedTuple):
     """The fraction of the blocks that the largest pass recomputes.
 
     Attributes:
         limits: For lower fractions, ascending. Within them, no pass needs more memory than the largest one.
     """
 
-    limits: tuple[PassLimit, ...]
-
-    def __new__(cls, fraction: float, limits: Sequence[PassLimit] = ()) -> PlannedRecomputation:
-        planned = super().__new__(cls, fraction)
-        planned.limits = tuple(limits)
-        return planned
+    fraction: float
+    limits: Sequence[PassLimit]
 
     def fraction_for(self, num_tokens: int) -> float:
         """Return the lowest fraction with which a pass fits."""
-        return next((limit.fraction for limit in self.limits if num_tokens <= limit.tokens), float(self))
-
-
-def planned_recomputation(gradient_checkpointing: object) -> PlannedRecomputation | None:
-    """Return the value in a planned config, or None if all passes recompute the same blocks."""
-    return gradient_checkpointing if isinstance(gradient_checkpointing, PlannedRecomputation) else None
+        return next((limit.fraction for limit in self.limits if num_tokens <= limit.tokens), self.fraction)

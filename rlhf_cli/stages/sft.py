@@ -9,7 +9,6 @@ from torch import nn
 
 from rlhf_cli.data import batches
 from rlhf_cli.data.prepare.text import PreparedText
-from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.models.layout.documents import takes_joined_rows
 from rlhf_cli.models.layout.packing import may_pack
@@ -34,8 +33,7 @@ class LanguageModelObjective(TextObjective):
         pack_length = batches.pack_length(config.data, np.concatenate(lengths)) if may_pack(model) else None
         flatten = pack_length is not None and takes_joined_rows(model)
         pad_id = bundle.tokenizer.pad_token_id
-        budget = planned_budget(config.train.micro_batch_tokens)
-        reader = TextReader(data.train, pad_id, config.train.micro_batch_size, pack_length, flatten, budget=budget)
+        reader = TextReader(data.train, pad_id, config.train.micro_batch_size, pack_length, flatten, run.budget)
         super().__init__(reader, config.train, run)
         self.held_out = None if data.eval is None else replace(self.text, rows=data.eval)
         source = (self.held_out or self.text).rows

@@ -59,7 +59,6 @@ from rlhf_cli.distributed.ranks import Ranks
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
-from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.automatic.rule import Phase as RulePhase
 from rlhf_cli.reward.model.flat_row import flat_row
@@ -70,7 +69,7 @@ from rlhf_cli.rollout.vllm.memory import GPU_ROWS
 from rlhf_cli.stages.ppo.update import mini_batches
 from rlhf_cli.stages.raft.rollout import PART
 from rlhf_cli.training.plan import cost
-from rlhf_cli.training.plan.choice import choose
+from rlhf_cli.training.plan.choice import ChosenPlan, PlannedPasses, choose
 from rlhf_cli.training.plan.overrides import CHECKPOINTING, with_micro_batch, with_overrides
 from rlhf_cli.training.plan.rl.facts import data_facts
 from rlhf_cli.training.plan.rl.memory import with_engine
@@ -147,7 +146,7 @@ def count_iteration(
     acceptance: float = 0.0,
 ) -> Iteration:
     """Count STAGE or STAGE/RECIPE. Raises ConfigError."""
-    config, estimate, options = plan(run, overrides, prompt_length or LONGEST_PROMPT)
+    config, estimate, choice = plan(run, overrides, prompt_length or LONGEST_PROMPT)
     script = Script(cache(partial(response_length, mean_response)), acceptance)
     periods = generate(config, estimate, script, prompt_length)
 
@@ -167,9 +166,9 @@ def count_iteration(
     phases["sampling"] = Phase(0, 0, 0, cost.sampling_seconds(SIZE, config, num_drawn / WORLD_SIZE))
     tokens = mean(lambda period: num_tokens(period.batch))
     first = periods[0]
-    for name, phase in count_passes(config, estimate, with_random_tokens(first.batch)).items():
+    for name, phase in count_passes(config, choice.passes, estimate, with_random_tokens(first.batch)).items():
         phases[name] = phase.times(tokens / num_tokens(first.batch))
-    evaluation = count_evaluation(config, estimate, first.held_out)
+    evaluation = count_evaluation(config, choice.passes, estimate, first.held_out)
     phases["held-out scores"] = evaluation.times(mean(lambda period: bool(period.held_out)))
     num_responses = mean(lambda period: len(period.batch + period.held_out))
     phases["host"] = Phase(0, 0, 0, cost.host_seconds(config, num_responses, num_sampled / num_responses))
@@ -177,11 +176,11 @@ def count_iteration(
     needed_cache = mean(lambda period: sum(map(cache_reads, period.batch + period.held_out)))
     saving = checkpoint_seconds(config, estimate.checkpoint, total_of(phases.values()).seconds)
     num_rows = used * counted("running") / WORLD_SIZE / phases["decoding"].passes
-    return Iteration(config, options, phases, tokens, read_cache, needed_cache, saving, num_rows)
+    return Iteration(config, choice.arguments, phases, tokens, read_cache, needed_cache, saving, num_rows)
 
 
-def plan(run: str, overrides: Sequence[str], longest_prompt: int) -> tuple[Any, Any, str]:
-    """The config with its memory plan, the plan's estimate, and the options that it has chosen."""
+def plan(run: str, overrides: Sequence[str], longest_prompt: int) -> tuple[Any, Any, ChosenPlan]:
+    """The config with its memory plan, the plan's estimate, and the plan."""
     stage, _, recipe = run.partition("/")
     with tempfile.TemporaryDirectory() as folder:
         policy = write_model(Path(folder, "policy"), copy.deepcopy(LLAMA3_1_8B))
@@ -203,7 +202,7 @@ def plan(run: str, overrides: Sequence[str], longest_prompt: int) -> tuple[Any, 
         workload = RlWorkload(config, BUNDLE, longest_prompt, WORLD_SIZE, for_gpu=True)
         choice = choose(workload, config, requested, Hardware(USABLE[80]), None)
         config = with_overrides(config, choice.overrides)
-        return config, workload.estimate(config, USABLE[80]), choice.arguments
+        return config, workload.estimate(config, USABLE[80]), choice
 
 
 # --- generation
@@ -280,7 +279,7 @@ def cache_reads(sample: Sample) -> int:
 # --- forward and backward passes
 
 
-def count_passes(config: Any, estimate: Any, samples: Sequence[Sample]) -> dict[str, Phase]:
+def count_passes(config: Any, planned: PlannedPasses, estimate: Any, samples: Sequence[Sample]) -> dict[str, Phase]:
     """Score a batch and train on it, as stages/ppo/measure.py and stages/raft/rollout.py choose the rows."""
     reference, *reward_models = (model.placement for model in estimate.frozen)
     phases = {"reward model": count_rewards(config, samples, reward_models[0])} if reward_models else {}
@@ -290,31 +289,33 @@ def count_passes(config: Any, estimate: Any, samples: Sequence[Sample]) -> dict[
     kl_rows = rows
     if config.models.only_monitors_kl:
         kl_rows = sorted(rows, key=lambda row: row % group_size)[: num_kl_samples(config, len(samples))]
-    phases["reference"] = count_reading(config, samples, kl_rows, reference)
+    phases["reference"] = count_reading(config, planned, samples, kl_rows, reference)
     if config.stage == "raft":
-        phases["old policy"] = count_reading(config, samples, kl_rows)
-        phases["update"] = count_fine_tuning(config, samples[::group_size], num_trained)
+        phases["old policy"] = count_reading(config, planned, samples, kl_rows)
+        phases["update"] = count_fine_tuning(config, planned, samples[::group_size], num_trained)
         return phases
 
     steps = list(mini_batches(config, 0, len(samples)))
     has_kl_reward = config.ppo.kl_in == "reward" and config.ppo.kl_coef > 0
     if old_rows := rows if has_kl_reward else np.setdiff1d(rows, steps[0]).tolist():
-        phases["old policy"] = count_reading(config, samples, old_rows)
-    passes = [response_passes(config, samples, step) for step in steps]
+        phases["old policy"] = count_reading(config, planned, samples, old_rows)
+    passes = [response_passes(config, planned, samples, step) for step in steps]
     needed = config.ppo.ppo_epochs * needed_tokens(samples, rows)
     attention = config.ppo.ppo_epochs * rank_attention(samples)
-    phases["policy's update"] = training(passes, needed, attention, config, num_trained)
+    phases["policy's update"] = training(passes, needed, attention, config, planned, num_trained)
     if config.ppo.has_critic:
-        phases["critic's values"] = count_reading(config, samples, rows)
+        phases["critic's values"] = count_reading(config, planned, samples, rows)
         phases["critic's update"] = phases["policy's update"]
     return phases
 
 
-def count_evaluation(config: Any, estimate: Any, samples: Sequence[Sample]) -> Phase:
+def count_evaluation(config: Any, planned: PlannedPasses, estimate: Any, samples: Sequence[Sample]) -> Phase:
     reference, *reward_models = (model.placement for model in estimate.frozen)
     phases = [Phase(0, 0, 0, 0), *(count_rewards(config, samples, placement) for placement in reward_models)]
     if config.evaluates_kl:
-        phases += [count_reading(config, samples, range(len(samples)), placement) for placement in ("keep", reference)]
+        phases += [
+            count_reading(config, planned, samples, range(len(samples)), placement) for placement in ("keep", reference)
+        ]
     return total_of(phases)
 
 
@@ -328,19 +329,21 @@ def rank_attention(samples: Iterable[Sample]) -> float:
     return attention_seconds(len(sample.prompt_ids) + sample.num_sampled for sample in samples) / WORLD_SIZE
 
 
-def batching_of(config: Any) -> Batching:
-    return Batching(config.train.micro_batch_size, config.train.token_budget, share_prompts=True)
+def batching_of(config: Any, planned: PlannedPasses) -> Batching:
+    return Batching(config.train.micro_batch_size, planned.budget, share_prompts=True)
 
 
-def response_passes(config: Any, samples: Sequence[Sample], rows: Iterable[int]) -> Passes:
-    batching = batching_of(config)
+def response_passes(config: Any, planned: PlannedPasses, samples: Sequence[Sample], rows: Iterable[int]) -> Passes:
+    batching = batching_of(config, planned)
     ranks = [Ranks(rank, WORLD_SIZE, rank, torch.device("cpu")) for rank in range(WORLD_SIZE)]
     return [[batch.input_ids.numel() for batch in response_batches(samples, rows, 0, batching, own)] for own in ranks]
 
 
-def count_reading(config: Any, samples: Sequence[Sample], rows: Sequence[int], placement: Any = "keep") -> Phase:
+def count_reading(
+    config: Any, planned: PlannedPasses, samples: Sequence[Sample], rows: Sequence[int], placement: Any = "keep"
+) -> Phase:
     attention = rank_attention(samples[row] for row in rows)
-    return reading(response_passes(config, samples, rows), needed_tokens(samples, rows), attention, placement)
+    return reading(response_passes(config, planned, samples, rows), needed_tokens(samples, rows), attention, placement)
 
 
 def reading(passes: Passes, needed: int, attention: float, placement: Any) -> Phase:
@@ -349,33 +352,36 @@ def reading(passes: Passes, needed: int, attention: float, placement: Any) -> Ph
     return Phase(int(np.sum(passes)), needed, len(longest), seconds + attention)
 
 
-def training(steps: Sequence[Passes], needed: int, attention: float, config: Any, num_trained: int) -> Phase:
+def training(
+    steps: Sequence[Passes], needed: int, attention: float, config: Any, planned: PlannedPasses, num_trained: int
+) -> Phase:
     longest = [np.max(passes, 0) for passes in steps]
-    planned = planned_recomputation(config.model.gradient_checkpointing)
     seconds = 0.0
     for step in longest:
         own = config
-        if planned is not None:
-            fraction = np.average([planned.fraction_for(tokens) for tokens in step], weights=step)
+        if planned.recomputation is not None:
+            fraction = np.average([planned.recomputation.fraction_for(tokens) for tokens in step], weights=step)
             own = with_overrides(config, {CHECKPOINTING: float(fraction)})
         seconds += cost.step_seconds(SIZE, num_trained, own, WORLD_SIZE, step.sum(), len(step))
         seconds += cost.attention_passes(own) * attention / len(steps)
     return Phase(int(sum(map(np.sum, steps))), needed, sum(map(len, longest)), seconds)
 
 
-def count_fine_tuning(config: Any, selected: Sequence[Sample], num_trained: int) -> Phase:
+def count_fine_tuning(config: Any, planned: PlannedPasses, selected: Sequence[Sample], num_trained: int) -> Phase:
     lengths = np.array([len(sample.prompt_ids) + sample.num_sampled for sample in selected])
     schedule = BatchSchedule(np.ones_like(lengths), config.train.global_batch_size, config.train.seed)
     steps = []
     for step in range(config.iterations.num_steps):
-        planned = plan_unshared(lengths, schedule.rows(step).tolist(), batching_of(config), WORLD_SIZE)
+        divided = plan_unshared(lengths, schedule.rows(step).tolist(), batching_of(config, planned), WORLD_SIZE)
 
-        def tokens(batch: list[int], is_flat: bool = planned.flat) -> int:
+        def tokens(batch: list[int], is_flat: bool = divided.flat) -> int:
             return int(lengths[batch].sum() if is_flat else len(batch) * lengths[batch].max(initial=0))
 
-        steps.append([list(map(tokens, batches)) for batches in planned.by_rank])
+        steps.append([list(map(tokens, batches)) for batches in divided.by_rank])
     epochs = config.raft.epochs
-    return training(steps, epochs * int((lengths - 1).sum()), epochs * rank_attention(selected), config, num_trained)
+    return training(
+        steps, epochs * int((lengths - 1).sum()), epochs * rank_attention(selected), config, planned, num_trained
+    )
 
 
 def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Phase:

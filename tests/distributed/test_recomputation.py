@@ -38,7 +38,7 @@ def four_blocks(lora=False):
 
 def engine_of(ranks, stage, model):
     """Its first moments are the last gradient."""
-    enable_gradient_checkpointing(model, PLANNED)
+    enable_gradient_checkpointing(model, PLANNED.fraction)
     optim = optim_config(betas=[0.0, 0.9], max_grad_norm=0.0)
     return make_engine(model, param_groups(model, 0.0), optim, zero_config(stage), torch.float32, ranks, PLANNED)
 

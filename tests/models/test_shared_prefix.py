@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from transformers import AttentionInterface, AttentionMaskInterface, AutoModelForCausalLM
 from transformers.masking_utils import flash_attention_mask
 
+from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.probes import why_not_shared
 from rlhf_cli.models.load import turn_off_dropout
@@ -153,7 +154,7 @@ def test_a_critic_with_a_zero_head_is_probed_by_its_hidden_states():
 def test_a_plan_has_each_response_once_within_the_budget(count, group_size, size, max_tokens, world_size):
     exchanges = grouped_texts(count, group_size)
     rows = [row for row in range(count) if row % 7 != 3]
-    batching = Batching(size, max_tokens, share_prompts=True)
+    batching = Batching(size, max_tokens and TokenBudget(max_tokens), share_prompts=True)
     plan = plan_micro_batches(as_samples(exchanges), rows, batching, world_size)
     assert plan == plan_micro_batches(as_samples(exchanges), rows[::-1], batching, world_size)
     assert len({len(batches) for batches in plan.by_rank}) == 1
@@ -182,7 +183,9 @@ def test_prompts_are_shared_only_where_that_saves_tokens():
 def test_rows_are_flat_only_where_that_saves_padding(max_tokens):
     def plan(lengths, share_prompts=True):
         samples = as_samples([(np.full(length, row), np.ones(1)) for row, length in enumerate(lengths)])
-        return plan_micro_batches(samples, range(6), Batching(3, max_tokens, share_prompts), 2)
+        return plan_micro_batches(
+            samples, range(6), Batching(3, max_tokens and TokenBudget(max_tokens), share_prompts), 2
+        )
 
     ragged = [60, 50, 30, 20, 20, 20]
     assert plan(ragged) == ([[[0, 3, 4]], [[1, 2, 5]]], False, True)
@@ -193,7 +196,7 @@ def test_rows_are_flat_only_where_that_saves_padding(max_tokens):
 def test_a_token_budget_counts_the_copies_of_a_prompt_in_attention():
     samples = as_samples([(np.full(101, 3), np.ones(4)) for _ in range(25)])
     # n responses are 100 + 4n tokens, and 100 (n - 1) more places in attention: 186 for 6, 203 for 7.
-    (batches,) = plan_micro_batches(samples, range(25), Batching(1, 200, share_prompts=True), 1).by_rank
+    (batches,) = plan_micro_batches(samples, range(25), Batching(1, TokenBudget(200), share_prompts=True), 1).by_rank
     assert sorted(map(len, batches)) == [1, 6, 6, 6, 6]
 
 

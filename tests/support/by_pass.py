@@ -12,6 +12,6 @@ def recomputing_only_above(num_tokens):
 
     def planned(search, options):
         fraction = float(options.get(CHECKPOINTING, search.config.model.recomputed_fraction))
-        return {CHECKPOINTING: PlannedRecomputation(fraction, [PassLimit(num_tokens, 0.0)])} if fraction else {}
+        return PlannedRecomputation(fraction, [PassLimit(num_tokens, 0.0)]) if fraction else None
 
     return mock.patch.object(Search, "recomputation_by_pass", planned)

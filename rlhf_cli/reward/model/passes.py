@@ -67,7 +67,7 @@ def plan_passes(
     groups: list[Group] = []
     for group in shared or [[row] for row in range(len(lengths))]:
         rows = sorted(group, key=lambda row: -lengths[row])
-        size = min(budget // max(1, int(lengths[rows[0]])), budget.max_sequences or len(rows))
+        size = min(budget.tokens // max(1, int(lengths[rows[0]])), budget.max_sequences or len(rows))
         groups += [rows[first : first + size] for first in range(0, len(rows), size)]
     counts = np.array(list(map(len, groups)))
     longest = lengths[[group[0] for group in groups]]

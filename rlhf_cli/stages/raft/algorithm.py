@@ -145,17 +145,16 @@ def train_on_rollout(loop: RaftLoop, selection: Selection) -> None:
 
 @dataclass(frozen=True)
 class SelectedText(TextReader):
-    """The selected responses, in micro-batches of at most `max_tokens` tokens if that is set.
+    """The selected responses, in the micro-batches of the RL loop.
 
     Attributes:
         may_join: The policy takes a micro-batch as one row without padding.
     """
 
-    max_tokens: int | None = None
     may_join: bool = False
 
     def micro_batches(self, rows: np.ndarray, ranks: Ranks) -> list[MicroBatch]:
-        batching = Batching(self.micro_batch_size, self.max_tokens, self.may_join)
+        batching = Batching(self.micro_batch_size, self.budget, self.may_join)
         plan = plan_unshared(self.rows.lengths, rows.tolist(), batching, ranks.data_size)
         return [[batch] if plan.flat else [[row] for row in batch] for batch in plan.by_rank[ranks.data_rank]]
 
@@ -233,8 +232,7 @@ def tune_on_selected(
     size = config.train.global_batch_size
     seed = config.train.seed * ITERATION_SEED + state.iteration
     settings = TrainConfig(epochs=config.raft.epochs, global_batch_size=size, seed=seed)
-    train = config.train
-    text = SelectedText(rows, models.pad_id, train.micro_batch_size, max_tokens=train.token_budget, may_join=may_join)
+    text = SelectedText(rows, models.pad_id, config.train.micro_batch_size, budget=run.budget, may_join=may_join)
     objective = SelectedObjective(text, counts, weights, settings, run)
     if state.tuning is None and config.raft.optimizer == "fresh":
         zero_state.forget_moments(models.policy)

@@ -21,6 +21,7 @@ from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.ranks import TRAINING, TRIAL, Ranks, gather_objects
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.load import DTYPES, resolve_dtype
+from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.node.host_memory import total_host_bytes
 from rlhf_cli.options.automatic import rule
 from rlhf_cli.options.automatic.facts import DEVICE_DTYPE, MEMORY_PLAN
@@ -47,6 +48,13 @@ HOST_FRACTION = 0.75  # of a node's CPU memory for offloading; the rest is for d
 ENGINE = "generation.engine"
 
 
+class PlannedPasses(NamedTuple):
+    """What no option can express: how a step is divided into passes, and what the shorter ones recompute."""
+
+    budget: TokenBudget | None
+    recomputation: PlannedRecomputation | None
+
+
 class ChosenPlan(NamedTuple):
     """A run's plan.
 
@@ -70,7 +78,11 @@ class ChosenPlan(NamedTuple):
     @property
     def overrides(self) -> Overrides:
         """The options with the settings that follow from them."""
-        return self.search.completed(self.options) | self.search.recomputation_by_pass(self.options)
+        return self.search.completed(self.options)
+
+    @property
+    def passes(self) -> PlannedPasses:
+        return PlannedPasses(self.search.pass_options(self.options)[0], self.search.recomputation_by_pass(self.options))
 
     @property
     def shown(self) -> Overrides:
@@ -226,7 +238,7 @@ def plan_run[ConfigT: TrainingConfig](
     requested = run.requested or config
     has_gpu = hardware.gpu_bytes is not None
 
-    def plan() -> tuple[Overrides, rule.ChosenValues, Failures, bool]:
+    def plan() -> tuple[Overrides, rule.ChosenValues, Failures, bool, PlannedPasses]:
         try:
             choice = choose(open_workload(has_gpu), config, requested, hardware, run.run_dir)
         except RunFailed:
@@ -237,18 +249,18 @@ def plan_run[ConfigT: TrainingConfig](
         _check_disk(choice, run.run_dir)
         stored = {"arguments": choice.arguments, "gpu_bytes": hardware.gpu_bytes}
         run.update_manifest(memory_plan=stored | {"out_of_memory": choice.failures.phases})
-        return choice.overrides, choice.line, choice.failures, has_gpu and not choice.has_failed_trial
+        return choice.overrides, choice.line, choice.failures, has_gpu and not choice.has_failed_trial, choice.passes
 
     planned = fit.plan_on_main(plan, run.ranks)
     if planned is None:
         if has_gpu:
             notify("memory", "this model's memory cannot be estimated, so no memory options are chosen; see the log")
         tokens = config.train.micro_batch_tokens
-        budget = TokenBudget(tokens, round(cost.REDUCE / cost.TOKEN)) if isinstance(tokens, int) else None
-        options = {TOKENS: budget}
+        run.budget = TokenBudget(tokens, round(cost.REDUCE / cost.TOKEN)) if isinstance(tokens, int) else None
+        options = {TOKENS: run.budget and run.budget.tokens}
         line = rule.ChosenValues({}, "")
     else:
-        options, line, run.memory_failures, run.tries_largest_pass = planned
+        options, line, run.memory_failures, run.tries_largest_pass, (run.budget, run.recomputation) = planned
     facts = _plan_facts(line, resolve_dtype("auto", run.ranks.device))
     return run.resolve(rule.Phase.PLAN, facts, with_overrides(config, options))
 

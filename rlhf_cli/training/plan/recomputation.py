@@ -47,4 +47,4 @@ def plan_recomputation(
     limits = [
         PassLimit(min(largest.most_tokens(own, fraction, excess_bytes) for largest in passes), own) for own in lower
     ]
-    return PlannedRecomputation(fraction, [limit for limit in limits if limit.tokens])
+    return PlannedRecomputation(fraction, tuple(limit for limit in limits if limit.tokens))

@@ -13,8 +13,10 @@ from dataclasses import dataclass, field, replace
 from itertools import product
 from typing import Any, NamedTuple, Protocol
 
+from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING, VLLM
 from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.options import schema
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.rollout.vllm.memory import MemoryLimit
@@ -94,6 +96,9 @@ class Needs(NamedTuple):
         return self.seconds + self.common_seconds
 
 
+PassOptions = tuple[TokenBudget | None, Overrides]
+
+
 class Workload(Protocol):
     """The models and the data of a run, as the search sees them.
 
@@ -118,8 +123,8 @@ class Workload(Protocol):
     def disk_needs(self, config: Any) -> DiskNeeds:
         """Estimate the files that a run of this config writes."""
 
-    def pass_options(self, config: Any, unset: frozenset[str], on_cpu: bool) -> Overrides:
-        """Return the settings that follow from a config's pass size, such as its `TokenBudget`."""
+    def pass_options(self, config: Any, unset: frozenset[str], on_cpu: bool) -> PassOptions:
+        """Return the budget that follows from a config's pass size, and the other options that do."""
 
     def further_changes(self, config: Any) -> list[Overrides]:
         """Return overrides that save memory but are only ever suggested, the cheapest first."""
@@ -216,17 +221,21 @@ class Search:
         """Add the settings that follow from a plan's options."""
         if GENERATION_BATCH in options:  # half of an estimate may be more than the GPU has room for
             options = options | {GENERATION_BATCH: BatchLimit(options[GENERATION_BATCH])}
-        config = with_overrides(self.config, options)
-        return options | self.workload.pass_options(config, self.unset, self.hardware.gpu_bytes is None)
+        budget, following = self.pass_options(options)
+        return options | following | {TOKENS: budget and budget.tokens}
 
-    def recomputation_by_pass(self, options: Overrides) -> Overrides:
-        """Return the setting under which shorter passes recompute less than a plan has chosen; {} if none can."""
+    def pass_options(self, options: Overrides) -> PassOptions:
+        config = with_overrides(self.config, options)
+        return self.workload.pass_options(config, self.unset, self.hardware.gpu_bytes is None)
+
+    def recomputation_by_pass(self, options: Overrides) -> PlannedRecomputation | None:
+        """Return the limits within which shorter passes recompute less than a plan has chosen; None if none can."""
         if not (self.recomputes_by_pass and options.get(CHECKPOINTING)):
-            return {}
+            return None
         passes = self.workload.largest_passes(with_overrides(self.config, self.completed(options)))
         excess = self._phase_excess(self._plan(options), TRAINING)
         planned = plan_recomputation(passes, float(options[CHECKPOINTING]), self.workload.num_blocks, excess)
-        return {CHECKPOINTING: planned} if planned.limits else {}
+        return planned if planned.limits else None
 
     def _plan(self, options: Overrides) -> Plan:
         config = with_overrides(self.config, self.completed(options))

@@ -41,9 +41,9 @@ from rlhf_cli.training.plan import cost, fit, overrides
 from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.training.plan.disk import DiskNeeds, describe_disk
 from rlhf_cli.training.plan.fit import gib
-from rlhf_cli.training.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
+from rlhf_cli.training.plan.overrides import GENERATION_BATCH, Overrides
 from rlhf_cli.training.plan.recomputation import LargestPass
-from rlhf_cli.training.plan.search import Needs
+from rlhf_cli.training.plan.search import Needs, PassOptions
 from rlhf_cli.training.run.advice import few_steps, length_in_epochs
 from rlhf_cli.training.run.automatic import apply_phase, start_dry_run
 from rlhf_cli.training.run.data.images import describe_images, for_data, has_images, most_image_tokens
@@ -268,16 +268,16 @@ class SupervisedWorkload:
             model, checkpoint, num_steps, alternative_models=last, kept_weights=trained, requires_kept=True
         )
 
-    def pass_options(self, config: SupervisedConfig, unset: frozenset[str], on_cpu: bool) -> Overrides:
+    def pass_options(self, config: SupervisedConfig, unset: frozenset[str], on_cpu: bool) -> PassOptions:
         train = config.train
         fixed_tokens = cost.pass_tokens(self.size, on_cpu) * train.sequence_parallel
         if isinstance(train.micro_batch_tokens, int):
-            return {TOKENS: TokenBudget(train.micro_batch_tokens, fixed_tokens)}
+            return TokenBudget(train.micro_batch_tokens, fixed_tokens), {}
         if train.micro_batch_tokens is None:
-            return {}
+            return None, {}
         # A CPU shares its memory with other programs, so a pass holds no more than train.micro_batch_size rows would.
         sequences = train.micro_batch_size * self.rows.num_sequences
-        return {TOKENS: TokenBudget(sequences * self.rows.length, fixed_tokens, sequences)}
+        return TokenBudget(sequences * self.rows.length, fixed_tokens, sequences), {}
 
     def further_changes(self, config: SupervisedConfig) -> list[Overrides]:
         if self._image_tokens or why_unsplittable(self.architecture, config.model):

@@ -20,7 +20,7 @@ import numpy as np
 
 from rlhf_cli.data.batches import split_batch
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
+from rlhf_cli.data.token_budget import TokenBudget, split_responses
 from rlhf_cli.models.layout.shared_prefix import PLACES_PER_TOKEN
 
 # Sharing prompts has to save this fraction of the tokens. It gives up sorting by length and adds copies in attention.
@@ -38,13 +38,13 @@ class Batching:
 
     Attributes:
         size: Responses per micro-batch.
-        max_tokens: Tokens per micro-batch, padding included. Replaces `size`. A longer sequence is alone in its batch.
+        budget: Tokens per micro-batch, padding included. Replaces `size`. A longer sequence is alone in its batch.
         share_prompts: The models can compute a prompt once for several responses, and sequences without padding.
         read_last_token: Rows include the last token of a response, which predicts nothing but has a router loss.
     """
 
     size: int
-    max_tokens: int | None = None
+    budget: TokenBudget | None = None
     share_prompts: bool = False
     read_last_token: bool = False
 
@@ -106,12 +106,12 @@ def plan_unshared(lengths: np.ndarray, rows: Rows, batching: Batching, world_siz
     if not (batching.share_prompts and rows):
         return Plan(padded)
     sizes = lengths[rows]
-    if batching.max_tokens is None:
+    if batching.budget is None:
         most = batching.size * int(sizes.max())
         budget = TokenBudget(most, pass_tokens=most, max_sequences=batching.size)  # as few passes as the size allows
         pass_tokens = 0
     else:
-        budget = planned_budget(batching.max_tokens) or TokenBudget(batching.max_tokens)
+        budget = batching.budget
         pass_tokens = budget.pass_tokens
     flat = split_responses(np.array(rows), np.ones_like(sizes), sizes, world_size, budget, sizes)
     flat_time = _duration(flat, partial(_flat_tokens, lengths)) + pass_tokens * len(flat[0])
@@ -123,11 +123,10 @@ def plan_padded(lengths: np.ndarray, rows: Rows, batching: Batching, world_size:
     """[rank][micro-batch] -> sequences of similar length. lengths: tokens of every sequence, indexed by `rows`."""
     if not rows:
         return [[[]] for _ in range(world_size)]
-    if batching.max_tokens is None:
+    if batching.budget is None:
         by_rank = split_batch(np.array(rows), lengths[rows], world_size, batching.size)
         return [[[row for (row,) in batch] for batch in batches] for batches in by_rank]
-    budget = planned_budget(batching.max_tokens) or TokenBudget(batching.max_tokens)
-    return split_responses(np.array(rows), np.ones(len(rows), np.int64), lengths[rows], world_size, budget)
+    return split_responses(np.array(rows), np.ones(len(rows), np.int64), lengths[rows], world_size, batching.budget)
 
 
 def group_by_prompt(samples: Sequence[Sample], rows: Sequence[int]) -> list[Rows]:
@@ -165,9 +164,9 @@ def _fill(pieces: Iterable[Rows], batching: Batching, cost: CountTokens) -> list
     """Join consecutive pieces for as long as they fit into one micro-batch."""
 
     def fits(batch: Rows) -> bool:
-        if batching.max_tokens is None:
+        if batching.budget is None:
             return len(batch) <= batching.size
-        return cost(batch) <= batching.max_tokens
+        return cost(batch) <= batching.budget.tokens
 
     batches: list[Rows] = []
     for piece in pieces:

@@ -19,8 +19,8 @@ def choose_batching(run: Run[RlConfig], trained: Mapping[str, Engine], reference
     config = run.config
     train = config.train
     has_router_loss = any(router.has_router_loss(engine.module) for engine in trained.values())
-    unshared = Batching(train.micro_batch_size, train.token_budget, read_last_token=has_router_loss)
-    one_at_a_time = train.micro_batch_size == 1 and train.token_budget is None
+    unshared = Batching(train.micro_batch_size, run.budget, read_last_token=has_router_loss)
+    one_at_a_time = train.micro_batch_size == 1 and run.budget is None
     is_allowed = fast_paths.are_on and train.share_prompts != "never"
     if not is_allowed or config.models.has_teacher or one_at_a_time:  # a teacher gets no layout
         return unshared
@@ -31,7 +31,7 @@ def choose_batching(run: Run[RlConfig], trained: Mapping[str, Engine], reference
         return unshared
     if has_groups:
         run.detail("prompts are computed once for all of their responses in a micro-batch, where that is faster")
-    return Batching(train.micro_batch_size, train.token_budget, share_prompts=True)
+    return Batching(train.micro_batch_size, run.budget, share_prompts=True)
 
 
 def _first_obstacle(run: Run[RlConfig], trained: Mapping[str, Engine], reference: FrozenModel) -> str | None:

@@ -17,12 +17,14 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.user_code.pinned import pin
 from rlhf_cli.data.render.clock import set_template_time
+from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.checkpoint import seed_everything
 from rlhf_cli.distributed.cuda_errors import advising_on_cuda_errors
 from rlhf_cli.distributed.process import RankProcess, StopListener, StopRequested, rank_log
 from rlhf_cli.distributed.ranks import Ranks, any_rank, barrier, broadcast_object, from_main, init, out_of_memory
 from rlhf_cli.distributed.sequence_parallel import with_sequence_groups
 from rlhf_cli.models.load import DownloadBar
+from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.options.automatic.block import Lines, format_block, printed, shown_values
 from rlhf_cli.options.automatic.composed import read_chosen
@@ -71,6 +73,7 @@ class Run(Generic[ConfigT]):
         requested: The config before any unset option was replaced.
         memory_failures: Those that the memory plan has taken into account; None without a plan.
         tries_largest_pass: See training/run/model/trial.py.
+        budget, recomputation: From the memory plan; None if passes are counted in rows, or all recompute alike.
         automatic: Chooses the values of unset options; `open_run` sets it.
     """
 
@@ -83,6 +86,8 @@ class Run(Generic[ConfigT]):
     requested: Any = None
     memory_failures: Failures | None = None
     tries_largest_pass: bool = False
+    budget: TokenBudget | None = None
+    recomputation: PlannedRecomputation | None = None
     automatic: Resolver = field(init=False)
     _shown: Lines = field(init=False, default_factory=dict)
 

@@ -17,7 +17,7 @@ from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch, collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
+from rlhf_cli.data.token_budget import split_responses
 from rlhf_cli.distributed.engine import Engine
 from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.errors import RunFailed
@@ -45,7 +45,6 @@ class ResponseReader:
     Attributes:
         sequences_per_row: The number of sequences that a row counts as in `micro_batch_size`.
         shared_prefixes: Gives the tokens that are computed once per row; None computes every sequence in full.
-        budget: Replaces `micro_batch_size` as the size of a micro-batch.
     """
 
     run: Run[TrainingConfig]
@@ -53,15 +52,13 @@ class ResponseReader:
     micro_batch_size: int
     sequences_per_row: int
     shared_prefixes: PrefixLengths | None = None
-    budget: TokenBudget | None = None
 
     @classmethod
     def of(
         cls, data: PreparedComparisons, train: TrainConfig, bundle: TokenizerBundle, run: Run[TrainingConfig]
     ) -> ResponseReader:
         """Create a reader that does not share prompts."""
-        budget = planned_budget(train.micro_batch_tokens)
-        return cls(run, bundle.tokenizer.pad_token_id, train.micro_batch_size, data.sequences_per_row, budget=budget)
+        return cls(run, bundle.tokenizer.pad_token_id, train.micro_batch_size, data.sequences_per_row)
 
     def sharing_if_faster(self, model: Model, source: ComparisonRows, prefixes: PrefixLengths) -> ResponseReader:
         """Return a reader that shares prompts if that saves work and leaves the model's outputs unchanged.
@@ -94,9 +91,9 @@ class ResponseReader:
         lengths = None
         if self.shared_prefixes is not None:
             lengths = source.lengths_sharing(self.shared_prefixes(source))[rows]
-        if self.budget is not None:
+        if self.run.budget is not None:
             sizes = (source.counts[rows], source.longest[rows])
-            return split_responses(rows, *sizes, ranks.data_size, self.budget, lengths)[ranks.data_rank]
+            return split_responses(rows, *sizes, ranks.data_size, self.run.budget, lengths)[ranks.data_rank]
         by_rank = batches.split_groups(
             rows,
             source.counts[rows],

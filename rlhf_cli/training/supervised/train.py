@@ -12,7 +12,6 @@ from typing import Any
 
 from torch import nn
 
-from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.distributed import zero_state
 from rlhf_cli.distributed.checkpoint import CheckpointPart, Parts
 from rlhf_cli.distributed.engine import Engine, gathered_state_dict
@@ -80,8 +79,7 @@ def prepare_tax_text(config: SupervisedConfig, bundle: TokenizerBundle, data: Da
     rows = load_tax_text(config.tax, config.data, bundle, context_length(model_config(config, bundle)), run)
     if rows is None:
         return None
-    budget = planned_budget(config.train.micro_batch_tokens)
-    text = TextReader(rows, bundle.tokenizer.pad_token_id, config.train.micro_batch_size, budget=budget)
+    text = TextReader(rows, bundle.tokenizer.pad_token_id, config.train.micro_batch_size, budget=run.budget)
     return within_training_memory(text, int(data.train.lengths.max()))
 
 

@@ -88,6 +88,7 @@ def models_of(policy, reference, config, ranks, dtype):
         run=SimpleNamespace(
             config=config,
             ranks=ranks,
+            budget=None,
             say=print,
             detail=print,
             raise_if_stop_requested=lambda: None,

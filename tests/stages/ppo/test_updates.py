@@ -20,6 +20,7 @@ from torch.nn import functional
 
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
+from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.distributed.engine import Engine, gathered_state_dict
 from rlhf_cli.distributed.process import StopListener
 from rlhf_cli.distributed.ranks import Ranks
@@ -117,7 +118,7 @@ def train(ranks: Ranks, kind: str = "llama", tokens: int | None = None, **settin
     counted: list[int] = []
     count = lambda: counted.append(max(int(s["step"]) for s in engines[0].inner.optimizer.optimizer.state.values()))
     assert why_not_shared(engines[0].module, engines[0].forward, CPU) is None
-    batching = Batching(config.train.micro_batch_size, tokens, share_prompts=True)
+    batching = Batching(config.train.micro_batch_size, tokens and TokenBudget(tokens), share_prompts=True)
     updater = Updater(
         engines[0],
         engines[1] if config.ppo.has_critic else None,

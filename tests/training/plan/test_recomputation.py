@@ -13,7 +13,6 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.distributed import zero_state
 from rlhf_cli.distributed.ranks import TRAINING, TRIAL
 from rlhf_cli.models.memory.estimate import TrainingMemory
-from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig
 from rlhf_cli.store.layout import OUT_OF_MEMORY
 from rlhf_cli.training.plan import fit
@@ -66,7 +65,7 @@ def plan_ppo(folder, gib, *words, failed=()):
 
 
 def recomputation_of(choice):
-    return planned_recomputation(choice.overrides.get("model.gradient_checkpointing"))
+    return choice.passes.recomputation
 
 
 @pytest.mark.parametrize(("value", "is_by_pass"), [("null", True), ("auto", True), ("true", False), ("0.5", False)])

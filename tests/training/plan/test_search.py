@@ -199,7 +199,7 @@ def test_a_pasted_plan_gives_the_same_passes(plan_8b, command, gib):
     pasted = plan_8b(f"{command} {chosen.arguments}", gib)
     first, second = (with_overrides(choice.search.config, choice.overrides) for choice in (chosen, pasted))
     assert first == second
-    assert vars(first.train.micro_batch_tokens) == vars(second.train.micro_batch_tokens)
+    assert chosen.passes.budget == pasted.passes.budget
 
 
 def test_zero3_needs_cpu_memory_for_a_base_that_an_adapter_is_merged_into(tmp_path):

@@ -19,14 +19,13 @@ from rlhf_cli.training.plan.overrides import (
     REWARD_BATCH,
     ROWS,
     TENSOR_PARALLEL,
-    TOKENS,
     Overrides,
     larger_groups,
 )
 from rlhf_cli.training.plan.recomputation import LargestPass
 from rlhf_cli.training.plan.rl.memory import Estimate
 from rlhf_cli.training.plan.rl.models import find_models
-from rlhf_cli.training.plan.search import Needs
+from rlhf_cli.training.plan.search import Needs, PassOptions
 from rlhf_cli.training.plan.supervised import planned_dtype, why_unsplittable
 from rlhf_cli.training.plan.tensor_parallel import MIN_SPLIT_GAIN
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
@@ -182,17 +181,17 @@ class RlWorkload:
         device = (plan.num_steps * step + plan.num_responses * response) / self.world_size
         return device + cost.host_seconds(config, plan.num_responses, num_tokens)
 
-    def pass_options(self, config: RlConfig, unset: frozenset[str], on_cpu: bool) -> Overrides:
+    def pass_options(self, config: RlConfig, unset: frozenset[str], on_cpu: bool) -> PassOptions:
         train = config.train
         tokens = train.token_budget
         if tokens is None:
-            return {TOKENS: None}
+            return None, {}
         fixed_tokens = cost.pass_tokens(self.sizes[0], on_cpu) * train.sequence_parallel
-        options: Overrides = {TOKENS: TokenBudget(tokens, fixed_tokens)}
+        options: Overrides = {}
         if ROWS in unset:  # the text of ppo.ptx and of the alignment tax is still divided by rows
             length = self.row_tokens if config.ptx is None else config.ptx.data.max_length
             options[ROWS] = max(1, min(train.micro_batch_size, tokens // length))
-        return options
+        return TokenBudget(tokens, fixed_tokens), options
 
     def further_changes(self, config: RlConfig) -> list[Overrides]:
         changes: list[Overrides] = []

@@ -23,7 +23,7 @@ from rlhf_cli.models.heads.reward_head import enable_scores
 from rlhf_cli.models.layout.documents import documents_min_length, use_documents
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
-from rlhf_cli.models.recomputation import enable_gradient_checkpointing, planned_recomputation
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
@@ -180,7 +180,6 @@ def new_engine(
     config = run.config
     groups = param_groups(model, optim.weight_decay, steps)
     dtype = resolve_dtype(config.model.dtype, run.ranks.device)
-    recomputation = planned_recomputation(config.model.gradient_checkpointing)
-    engine = make_engine(model, groups, optim, config.deepspeed, dtype, run.ranks, recomputation)
+    engine = make_engine(model, groups, optim, config.deepspeed, dtype, run.ranks, run.recomputation)
     model.train()
     return engine
