@@ -138,3 +138,17 @@ def test_short_passes_recompute_less_under_zero3(node, rlhf, tmp_path):
     found = rlhf(gpus, "gpu", SFT, *words, "deepspeed=zero3", "launch.num_processes=2")
     assert "shorter passes recompute fewer blocks" in " ".join((found / "logs/rank_0.log").read_text().split())
     assert_same_training(found, rlhf(None, "cpu", SFT, *words))
+
+
+def test_generate_and_chat_use_the_compiled_kernels(node, tmp_path):
+    model = write_model(tmp_path / "model")
+    prompts = ["data.template=hh", "data.path=data/quickstart/prompts.jsonl", "data.limit=4"]
+    run_dir = tmp_path / "run"
+    run(
+        node, ["rlhf", "generate", f"model.path={model}", *prompts, "generation.max_new_tokens=8", f"run_dir={run_dir}"]
+    )
+    assert fallbacks(run_dir) == []
+    assert "policy: compiled norms, MLP activations, RoPE" in (run_dir / "logs/rank_0.log").read_text()
+    node.events.unlink()
+    run(node, ["bash", "-c", f"echo Hello | rlhf chat {model} max_new_tokens=8"])
+    assert "compiled" in events(node)
