@@ -135,7 +135,7 @@ class PagedRows:
         first = torch.zeros_like(self.last) if window is None else (self.last - (window - 1)).clamp(min=0)
         return torch.stack([first, self.last], 2).repeat(1, group_size, 1)
 
-    def _blocks(self, window: int | None, group_size: int) -> tuple[Tensor, Tensor, Tensor]:
+    def _blocks(self, window: int | None, group_size: int) -> list[Tensor]:
         """The number of pages (n, splits) and the pages (n, splits, at least 2) of each split, and the bounds."""
         bounds = self._bounds(window, group_size)
         width = self.table.shape[1]
@@ -143,7 +143,8 @@ class PagedRows:
         places = bounds[:, :1, :1] // self.page_size + dealt
         counts = (places <= bounds[:, :, 1:].amax(1, keepdim=True) // self.page_size).sum(2)
         pages = self.table.gather(1, places.clamp(max=width - 1).flatten(1)).view(places.shape)
-        return counts.int(), pages.int(), bounds.int()
+        # Inductor would read one number for both bounds if they were in one tensor.
+        return [part.int().contiguous() for part in (counts, pages, *bounds.unbind(2))]
 
     @cached_property
     def _page_starts(self) -> Tensor:
@@ -178,7 +179,7 @@ class PagedRows:
 @cache
 def _compiled(*variant: object) -> Callable[..., Tensor]:
     """One kernel serves all windows, and any numbers of rows, queries and pages. torch treats one apart."""
-    return compiler.compile_function(_flex, varying=[(0, 2), (0,), (0,), (0,), (0, 2), (0, 1), (0,), (1,)])
+    return compiler.compile_function(_flex, varying=[(0, 2), (0,), (0,), (0,), (0, 2), (0, 1), (0, 1), (0,), (1,)])
 
 
 def _flex(
@@ -187,7 +188,8 @@ def _flex(
     values: Tensor,
     counts: Tensor,
     pages: Tensor,
-    bounds: Tensor,
+    first: Tensor,
+    last: Tensor,
     page_starts: Tensor,
     sinks: Tensor | None,
     page_size: int,
@@ -200,7 +202,7 @@ def _flex(
 
     def is_seen(split: Tensor, head: Tensor, row: Tensor, slot: Tensor) -> Tensor:
         position = page_starts[slot // page_size] + slot % page_size
-        return (bounds[split // splits, row, 0] <= position) & (position <= bounds[split // splits, row, 1])
+        return (first[split // splits, row] <= position) & (position <= last[split // splits, row])
 
     def capped(score: Tensor, split: Tensor, head: Tensor, row: Tensor, slot: Tensor) -> Tensor:
         return score if softcap is None else (score / softcap).tanh() * softcap

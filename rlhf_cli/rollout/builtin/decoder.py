@@ -9,7 +9,7 @@ import inspect
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -46,7 +46,7 @@ class Prefill(NamedTuple):
     num_cached: list[int]
 
 
-class Decoder(Protocol):
+class Decoder:
     """What the engine asks of a model. The defaults are for one without pages.
 
     Attributes:
@@ -71,12 +71,15 @@ class Decoder(Protocol):
             prefixes: For each prompt, its cached beginning if any, which covers all of its images. They are released.
             images: For each prompt, those whose tokens it has.
         """
+        raise NotImplementedError
 
     def step(self, tokens: Tensor, positions: Tensor) -> Tensor:
         """Read tokens (n, Q) at these positions of the rows, or -1 for padding -> logits (n, Q, V) fp32."""
+        raise NotImplementedError
 
     def keep(self, order: np.ndarray) -> None:
         """Row i goes on as what was row order[i]; the others are gone."""
+        raise NotImplementedError
 
     def num_free_pages(self, lengths: np.ndarray) -> int:
         """Those left if the rows cache so many tokens (n,); negative if they cannot."""
@@ -172,7 +175,7 @@ class PagedDecoder(Decoder):
         given = {i: prefix for i, prefix in enumerate(prefixes) if prefix is not None}
         copies = {i: source for i, source in enumerate(sources) if source != i and i not in given}
         cached = np.array([given[i].length if i in given else lengths[i] * (i in copies) for i in range(len(prompts))])
-        self.lengths = np.concatenate([self.lengths, [0 if i in copies else n for i, n in enumerate(lengths)]])
+        self.lengths = np.append(self.lengths, [0 if i in copies else n for i, n in enumerate(lengths)])
         self._continue({first + i: prefix for i, prefix in given.items()})
         for state in self.states():  # no pass fills the row of a prompt with a single token
             state[first : len(self.lengths)].zero_()
