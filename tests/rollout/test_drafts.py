@@ -110,7 +110,7 @@ def rule_for(name):
 def test_the_rule_follows_the_rows_and_the_acceptance(monkeypatch):
     monkeypatch.setattr(drafts, "CHEAP_TOKENS", {("cpu", 4): 256})
     rule = rule_for("llama")
-    for rule.hits, expected in ((3, [1, 1, 1, 1]), (9, [2, 2, 2, 1]), (14, [3, 3, 2, 1]), (20, [4, 3, 2, 1])):
+    for rule.hits, expected in ((5, [1, 1, 1, 1]), (12, [2, 2, 2, 1]), (16, [3, 3, 2, 1]), (20, [4, 3, 2, 1])):
         assert [rule.num_tokens(rows) for rows in (1, 85, 128, 129)] == expected
     experts = rule_for("qwen3_moe")
     experts.hits = 20
@@ -118,7 +118,7 @@ def test_the_rule_follows_the_rows_and_the_acceptance(monkeypatch):
 
 
 def test_a_cpu_drafts_for_one_row_unless_it_has_states_or_no_fast_paths(monkeypatch):
-    assert [rule_for("llama").num_tokens(rows) for rows in (1, 2)] == [3, 1]
+    assert [rule_for("llama").num_tokens(rows) for rows in (1, 2)] == [2, 1]
     assert rule_for("lfm2").num_tokens(1) == 1
     monkeypatch.setattr(fast_paths, "are_on", False)
     assert rule_for("llama").num_tokens(1) == 1

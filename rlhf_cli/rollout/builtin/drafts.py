@@ -20,7 +20,7 @@ MAX_TOKENS = 4  # of a row in a step: its last token, and the draft
 MAX_MATCH = 4
 # Up to so many tokens, reading the weights takes most of a step. By the device, and the bytes of a weight.
 CHEAP_TOKENS = {("cuda", 2): 256, ("cpu", 4): 3}
-MIN_CHANCE = 0.125  # that a drafted token is accepted
+MIN_CHANCE = 0.2  # that a drafted token is accepted
 PRIOR_HITS, PRIOR_GUESSES = 12, 32
 
 
@@ -41,7 +41,7 @@ def look_up(text: Tensor, lengths: Tensor, count: int) -> Tensor:
 
 
 class DraftRule:
-    """Drafts as many tokens as keep a step bound by its weights and are each accepted at least one time in eight.
+    """Drafts as many tokens as keep a step bound by its weights and are each accepted at least one time in five.
 
     It decides by counts alone, so a resumed run repeats.
     """
