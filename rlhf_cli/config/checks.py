@@ -270,13 +270,9 @@ def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool
 
 def _check_draft(problems: Problems, config: schema.StageConfig) -> None:
     generation = section_of(config, schema.WritingConfig)
-    if generation is not None and (vllm := generation.vllm).has_random_draft:
+    if generation is not None and (problem := (vllm := generation.vllm).draft_problem):
         name = next(key for key in ("spec_model", "spec_method", "speculative_config") if vllm.arguments.get(key))
-        problems.add(
-            f"generation.vllm.arguments.{name}",
-            "the draft model would have random weights and slow generation down, because vLLM gets only the"
-            " policy's; set it to null, or use a method without weights, such as ngram",
-        )
+        problems.add(f"generation.vllm.arguments.{name}", problem)
 
 
 # --- sft, rm, merge-lora

@@ -18,7 +18,7 @@ EAGLE = "speculative_config:{method:eagle3,model:org/draft,draft_load_config:{lo
         ("generate", EAGLE, None),
         ("grpo", EAGLE, "speculative_config"),
         ("grpo", f"{EAGLE},sleep_preserve_parameter_names:['draft.*']", None),
-        ("grpo", "speculative_config:{method:ngram}", None),
+        ("grpo", "speculative_config:{method:ngram}", "speculative_config"),
         ("generate", "spec_model:ngram", None),
         ("generate", "speculative_config:null", None),
     ],

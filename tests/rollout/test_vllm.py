@@ -75,15 +75,6 @@ def test_log_probabilities_agree_after_every_update(ppo: Runs, engine: list[str]
     assert max(gaps) < 1e-5
 
 
-@pytest.mark.exhaustive
-def test_log_probabilities_agree_with_vllms_own_drafts(ppo: Runs, engine: list[str], tmp_path: Path) -> None:
-    """At a low temperature the random policy repeats itself, so drafts are accepted."""
-    drafts = "{method: ngram, num_speculative_tokens: 3, prompt_lookup_min: 1, prompt_lookup_max: 4}"
-    words = ["generation.temperature=0.2", "generation.max_new_tokens=32", "ppo.importance_cap=2"]
-    ppo.run(tmp_path / "run", *engine, *words, f"generation.vllm.arguments={{speculative_config: {drafts}}}")
-    assert max(line["rollout/logprob_gap"] for line in lines(tmp_path / "run")) < 1e-4
-
-
 def test_a_dry_run_names_the_engine(ppo: Runs, capsys: pytest.CaptureFixture[str]) -> None:
     dry_run(compose_stage("ppo", ppo.words("generation.engine=auto")).config, 1)
     assert "own, since there is no GPU" in capsys.readouterr().out

@@ -113,19 +113,26 @@ class VllmConfig(Options):
                 yield Problem(f"arguments.{name}", "cannot be changed, because rlhf depends on its value; remove it")
 
     @property
-    def has_random_draft(self) -> bool:
-        """Whether `arguments` ask for a draft model that gets no weights: rlhf loads only those of the policy."""
+    def draft_problem(self) -> str | None:
+        """Why the drafts that `arguments` ask for would not work. rlhf loads only the policy's weights."""
         given = self.arguments.get("speculative_config")
         draft = {str(name).replace("-", "_"): given[name] for name in given} if isinstance(given, dict) else {}
         model = draft.get("model") or self.arguments.get("spec_model")
         method = draft.get("method") or self.arguments.get("spec_method") or model
+        if "ngram" in str(method) and isinstance(self, RolloutVllmConfig):
+            return "vLLM's n-gram drafts have made the loss NaN; set it to null, or use generation.engine=own"
         if method is None or method in WEIGHTLESS_DRAFTS:
-            return False
+            return None
         loading = draft.get("draft_load_config")
         is_loaded = isinstance(loading, dict) and loading.get("load_format") != "dummy"
         preserved = str(self.arguments.get("sleep_preserve_parameter_names"))
         is_discarded = isinstance(self, RolloutVllmConfig) and "draft.*" not in preserved  # when vLLM sleeps
-        return is_discarded or not (model and is_loaded and method in LOADABLE_DRAFTS)
+        if model and is_loaded and method in LOADABLE_DRAFTS and not is_discarded:
+            return None
+        return (
+            "the draft model would have random weights and slow generation down, because vLLM gets only the policy's;"
+            " set it to null"
+        )
 
     @property
     def python_path(self) -> Path:
