@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from torch.profiler import DeviceType, profile
 
+from rlhf_cli.common.notices import notify
+from rlhf_cli.distributed.ranks import long_work
 from rlhf_cli.training.run.session import Run
 
 NUM_ENTRIES = 10
@@ -15,11 +17,23 @@ NUM_ENTRIES = 10
 @contextmanager
 def profiling(run: Run, step: int, wanted: int | None) -> Iterator[None]:
     """If `step` is the wanted one, write a trace of the body, and print the kernels that took the most time."""
-    if step != wanted or run.display is None:
+    if step != wanted:
         yield
         return
-    with profile() as profiler:
+    with ExitStack() as tracing:
+        profiler = None if run.display is None else tracing.enter_context(profile())
         yield
+        with long_work():  # an iteration's trace may take longer to write than a collective waits
+            tracing.close()
+            try:
+                _report(run, step, profiler)
+            except OSError as error:
+                notify("write_failed", f"could not write the profile: {error}")
+
+
+def _report(run: Run, step: int, profiler: profile | None) -> None:
+    if profiler is None or run.display is None:
+        return
     path = run.run_dir / "logs" / f"profile_{step:08d}.json"
     aside = path.with_name(f".{path.name}.tmp")
     path.parent.mkdir(exist_ok=True)
