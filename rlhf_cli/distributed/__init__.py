@@ -1,5 +1,5 @@
 """What runs on several ranks: collectives, DeepSpeed ZeRO, sharded models and the sharded state in checkpoints.
 
-It is the only package that imports DeepSpeed, and has the probes by which the ranks agree on compiled kernels and row
-layouts. Start at ranks.py and engine.py.
+It is the only package that imports DeepSpeed, and has the probes by which the ranks agree on row layouts.
+Start at ranks.py and engine.py.
 """

@@ -179,7 +179,7 @@ class Engine:
 def read_step(
     sums: Mapping[str, torch.Tensor], norms: Mapping[str, torch.Tensor]
 ) -> tuple[dict[str, float], dict[str, float]]:
-    """Add up the scalars of all ranks, and read them with the gradient norms: a step's only wait."""
+    """Add up the scalars of all ranks, and read them with the gradient norms, in one wait."""
     totals = sum_over_ranks(torch.stack(list(sums.values())))
     values = torch.cat([totals.double(), torch.stack(list(norms.values()))]).tolist()
     return dict(zip(sums, values[: len(sums)], strict=True)), dict(zip(norms, values[len(sums) :], strict=True))

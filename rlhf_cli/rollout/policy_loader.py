@@ -15,7 +15,6 @@ from rlhf_cli.data.render.templates import TemplateChoice
 from rlhf_cli.distributed.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.distributed.ranks import Ranks, gather_objects
 from rlhf_cli.models.compiled.forwards import using_kernels
-from rlhf_cli.models.compiled.probe import compile_for_inference
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
 from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
@@ -79,7 +78,6 @@ class PolicyLoader:
         """The unsharded model on this rank's device. It is kept until `release`."""
         if self._model is None:
             self._model = self._load(self.ranks.device)
-            compile_for_inference(self._model, self.ranks.device)
         return self._model
 
     @contextmanager

@@ -63,7 +63,9 @@ def sampling_check(vocab_size: int, device: torch.device) -> Check:
     def outputs(hidden: Tensor, weight: Tensor, compiled: bool) -> list[Tensor]:
         logits = hidden / math.sqrt(WIDTH) @ weight.T
         logits[::2, ::2] = -torch.inf  # as after a filter
-        tokens = draw_tokens(logits, keys, token_hashes(vocab_size, device), SamplingConfig(temperature=1.0), compiled)
+        hashes = token_hashes(vocab_size, device)
+        settings = (SamplingConfig(temperature=1.0, top_p=top_p) for top_p in (1.0, 0.9))
+        tokens = torch.cat([draw_tokens(logits, keys, hashes, sampling, compiled) for sampling in settings])
         # Unlike its number, a token's weights are far from those of the next token.
         return [weight[tokens], log_partition(logits, 1.0, compiled)]
 

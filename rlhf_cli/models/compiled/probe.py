@@ -108,10 +108,11 @@ def compile_sampling(model: nn.Module, device: torch.device, agree: Agree = lamb
 def compile_for_inference(model: nn.Module, device: torch.device) -> None:
     """On a GPU, give a policy that is not trained the kernels that one in training generates with."""
 
-    def call(input_ids: Tensor, position_ids: Tensor, **_: Any) -> Any:
-        return model(input_ids=input_ids, position_ids=position_ids, use_cache=False)
+    def call(input_ids: Tensor, **_: Any) -> Any:
+        return model(input_ids=input_ids, use_cache=False)
 
-    if wants_compiling(None, device) and compile_model(model, call, device, log.info, "policy"):
+    is_compiled = hasattr(architecture.plain_model(model), COMPILED)
+    if not is_compiled and wants_compiling(None, device) and compile_model(model, call, device, log.info, "policy"):
         compile_sampling(model, device)
 
 

@@ -133,7 +133,7 @@ class LoadedModelConfig(ReadModelConfig):
     )
     varlen_attention: bool = opt(
         True,
-        "compute attention over packed, windowed, long and shared rows without a dense mask, on a GPU by torch's"
+        "compute attention without a dense mask, on a GPU by torch's"
         " varlen kernel or cuDNN, and in fp32 on a CPU where bf16 is slower; false = transformers' own attention",
         before=False,
         affects_result=False,

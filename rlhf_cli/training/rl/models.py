@@ -304,7 +304,8 @@ class Models:
 
         def adjust(model: nn.Module) -> None:
             check_untrained_tokens(model, config, self.bundle, self.ends.policy, self.is_resumed)
-            self._initial_policy = self._base
+            # A copy, because reward models are built on the base and must not inherit the reference's kernels.
+            self._initial_policy = None if self._base is None else shared_copy(self._base)
             if config.lora.enabled and self._start.adapter is not None:
                 if continued is not None:
                     model = make_trainable(shared_copy(self._base), config, self._start, lambda _: None, num_tokens)

@@ -25,6 +25,7 @@ from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.models.compiled.probe import compile_for_inference
 from rlhf_cli.models.policy import open_processor, open_tokenizer
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.lengths import SHORT_LIMIT
@@ -158,7 +159,7 @@ def generate_responses(
         else:
             run.announce("loading the model")
             with long_work():
-                policy.on_device()
+                compile_for_inference(policy.on_device(), ranks.device)
             engine = BuiltinEngine(policy.for_generation, policy.tokenizer, settings.seed)
         file = stack.enter_context(open_to_append(folder / f"written_{ranks.rank}.jsonl"))
         progress = Progress(run, len(known), total, "response")
