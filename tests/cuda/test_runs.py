@@ -55,7 +55,8 @@ def assert_same_training(found, expected, tolerance=1):
 
 def test_grpo_with_a_lag_and_a_cache_that_preempts_rows(node, rlhf, tmp_path):
     source = reward(tmp_path, SMALL_CACHE + REWARD)
-    run_dir = rlhf(node._replace(num_gpus=2), "run", GRPO, source, "ppo.lag=1", "launch.num_processes=2")
+    words = ["ppo.lag=1", "ppo.num_iterations=2", "generation.max_new_tokens=96", "launch.num_processes=2"]
+    run_dir = rlhf(node._replace(num_gpus=2), "run", GRPO, source, *words)
     assert fallbacks(run_dir) == []
     assert "graph" in events(node)
     assert max(logged(run_dir, "rollout/lag")) > 0

@@ -27,7 +27,8 @@ from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.options.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
 from rlhf_cli.reporting import metrics as flops
 from rlhf_cli.reporting.metrics import read_metrics
-from rlhf_cli.rollout.builtin import capacity, sampler
+from rlhf_cli.rollout.builtin import capacity, sampler, steps
+from rlhf_cli.rollout.builtin.steps import Drawn
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runs.directory import freeze
 from tests.support import ROOT, simulated_gpu
@@ -194,8 +195,9 @@ def held_while_writing(gigabytes: int) -> tuple[int, int, int, int, int]:
     weights, size, rows = simulated_gpu.held.now, gigabytes * simulated_gpu.GIB, []
     torch.cuda.mem_get_info = lambda device=None: (size - simulated_gpu.held.now, size)  # type: ignore[assignment]
     simulated_gpu.held.peak = 0
+    steps.Drawn = lambda counts, states, *others: Drawn(counts, 0 * states, *others)  # unknown values read as 1
     opened = sampler.open_decoder
-    sampler.open_decoder = lambda model, count, *sizes: (rows.append(count), opened(model, count, *sizes))[1]
+    sampler.open_decoder = lambda *args: (rows.append(args[-1] // 10), opened(*args))[1]  # a row takes ten pages
     requests = [Request(np.full(600, 5 + i, np.int32), i, 4 + 4 * (i % 2)) for i in range(150)]
     config = RolloutConfig(max_new_tokens=8)
     write = lambda requests: sampler.generate(model.eval(), tiny_tokenizer(), requests, config, [], 0)

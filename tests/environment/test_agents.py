@@ -18,6 +18,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.render.builtin_templates import CHATML_TOOLS
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.environment import sessions
 from rlhf_cli.environment.agent import chat, responses
 from rlhf_cli.environment.agent.parameters import ApiError
@@ -191,7 +192,7 @@ def test_a_query_continues_the_sequence_whose_messages_it_repeats(histories):
         assert (tokens(stored), stored.episode) == (tokens(sample), sample.episode)
 
 
-@pytest.mark.parametrize("batching", [Batching(1), Batching(4), Batching(4, max_tokens=900)])
+@pytest.mark.parametrize("batching", [Batching(1), Batching(4), Batching(4, TokenBudget(900))])
 def test_each_token_is_trained_in_the_context_that_it_was_sampled_from(histories, batching):
     samples, engine = histories
     samples = samples[:6]

@@ -427,7 +427,11 @@ def as_one_kernel(function: Any, varying: Any = ()) -> Any:
 
     def kernel(*args: Any) -> Any:
         peak = held.peak
+        captures = _State.captures
+        if _State.shapes:  # a capture would keep them, and there are no values to replay
+            _State.captures = None
         results = function(*args)
+        _State.captures = captures
         held.peak = max(peak, held.now)
         return results
 

@@ -151,9 +151,8 @@ def test_an_engine_stays_on_its_node_and_a_set_value_stays(tmp_path):
 
 
 def test_a_small_gain_with_full_length_responses_does_not_move_the_update_to_the_cpu(tmp_path):
-    search = open_search(
-        tmp_path, MODELS["Qwen3-8B"], "grpo", *QUICK, "generation.engine=own", "train.micro_batch_size=2"
-    )
+    words = [*QUICK, "generation.engine=own", "train.micro_batch_size=2", "generation.max_new_tokens=12288"]
+    search = open_search(tmp_path, MODELS["Qwen3-8B"], "grpo", *words)
     plan = search.fastest()
     by_hand = with_overrides(search.config, search.completed(plan.options | {"deepspeed": "zero2_offload"}))
     assert 1.08 < plan.needs.seconds / search.workload.needs(by_hand, NODE.gpu_bytes).seconds < 2
