@@ -120,7 +120,7 @@ class VllmConfig(Options):
         model = draft.get("model") or self.arguments.get("spec_model")
         method = draft.get("method") or self.arguments.get("spec_method") or model
         if "ngram" in str(method) and isinstance(self, RolloutVllmConfig):
-            return "vLLM's n-gram drafts have made the loss NaN; set it to null, or use generation.engine=own"
+            return "vLLM's n-gram drafts have made the loss NaN; set it to null"
         if method is None or method in WEIGHTLESS_DRAFTS:
             return None
         loading = draft.get("draft_load_config")
