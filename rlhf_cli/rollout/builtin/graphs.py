@@ -92,7 +92,7 @@ class Graphs:
     def _capture(self, step: Step) -> tuple[torch.cuda.CUDAGraph, Tensor, Tensor]:
         graph = torch.cuda.CUDAGraph()
         # Where capturing fails, torch.cuda.graph leaves its own stream behind as the current one. Other threads, such
-        # as NCCL's, may go on with what a capture forbids.
+        # as NCCL's, may make calls that a capture forbids.
         with (
             torch.cuda.stream(torch.cuda.current_stream()),
             torch.cuda.graph(graph, pool=self._pool, capture_error_mode="thread_local"),
