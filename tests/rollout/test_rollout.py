@@ -17,10 +17,11 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory import estimate
 from rlhf_cli.options.schema import LoraConfig, SamplingConfig
-from rlhf_cli.rollout.builtin import attention, decoder, drafts
+from rlhf_cli.rollout.builtin import attention, decoder, drafts, sampler
+from rlhf_cli.rollout.builtin.capacity import Capacity
 from rlhf_cli.rollout.builtin.decoder import PagedDecoder, open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention
-from rlhf_cli.rollout.builtin.sampler import BatchLimit, OutOfGpuMemory
+from rlhf_cli.rollout.builtin.sampler import OutOfGpuMemory
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,
@@ -206,14 +207,19 @@ def test_rows_that_end_leave_the_batch(watched: Any) -> None:
     assert sizes(batch_size=2, refill=False) == [2, 2, 2, 2, 1, 2, 1, 1, 1]
 
 
-@pytest.mark.parametrize(
-    ("batch_size", "expected"), [("auto", [64, 6]), (BatchLimit(100), [64, 6]), (BatchLimit(50), [50, 20]), (100, [70])]
-)
-def test_auto_is_64_rows_on_a_cpu_and_a_limit_never_raises_it(watched, batch_size, expected):
+@pytest.mark.parametrize(("batch_size", "expected"), [("auto", [64, 6]), (50, [50, 20]), (100, [70])])
+def test_auto_is_64_rows_on_a_cpu(watched, batch_size, expected):
     model, shapes = watched
     asked = [Request(np.array([5], np.int32), i, 1) for i in range(70)]
     run(model, asked, batch_size=batch_size)
     assert [rows for rows, _ in shapes] == expected
+
+
+def test_a_batch_size_is_lowered_to_what_fits(watched, monkeypatch):
+    model, shapes = watched
+    monkeypatch.setattr(sampler, "automatic_capacity", lambda _, count, *__: Capacity(count // 2, count))
+    run(model, [Request(np.array([5], np.int32), i, 1) for i in range(12)], batch_size=8)
+    assert [rows for rows, _ in shapes] == [4, 4, 4]
 
 
 def test_a_gpu_without_memory_left_says_what_to_set(monkeypatch: pytest.MonkeyPatch) -> None:

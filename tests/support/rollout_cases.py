@@ -64,7 +64,7 @@ def run(model: nn.Module, asked: list[Request], stops: tuple[str, ...] = (), **c
 
 
 def use_small_cache(monkeypatch: Any, num_tokens: int, page_tokens: int = 4) -> None:
-    """Give batch_size=auto a KV cache of so many tokens, for which rows compete as on a GPU."""
+    """Give the engine a KV cache of so many tokens, for which rows compete as on a GPU."""
     monkeypatch.setattr(estimate, "PAGE_TOKENS", page_tokens)
     monkeypatch.setattr(slots, "HEADROOM", 0)
     monkeypatch.setattr(sampler, "automatic_capacity", lambda _, count, *__: Capacity(count, num_tokens // page_tokens))

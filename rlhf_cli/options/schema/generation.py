@@ -57,7 +57,7 @@ class SamplingConfig(Options):
     )
     batch_size: int | Literal["auto"] = opt(
         "auto",
-        "concurrent responses per rank; auto = as many as fit in free GPU memory, or 64 on a CPU",
+        "most concurrent responses per rank; auto = as many as fit in free GPU memory, or 64 on a CPU",
         ge=1,
         affects_result=False,
     )

@@ -54,7 +54,7 @@ def automatic_capacity(
     """What fits on the fullest rank: on a GPU, more rows than could all reach their limits. All ranks call it."""
     device = next(model.parameters()).device
     if device.type != "cuda":
-        return full_capacity(min(max_rows, CPU_ROWS), requests, has_turns)
+        return full_capacity(max_rows, requests, has_turns)
     free = _least_free_bytes(device)
     if not requests:
         return Capacity(0, 0)

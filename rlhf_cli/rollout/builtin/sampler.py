@@ -23,7 +23,7 @@ from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
-from rlhf_cli.rollout.builtin.capacity import automatic_capacity, full_capacity, num_columns, within_kernel_limits
+from rlhf_cli.rollout.builtin.capacity import CPU_ROWS, automatic_capacity, num_columns, within_kernel_limits
 from rlhf_cli.rollout.builtin.cpu_products import fast_decoding_products
 from rlhf_cli.rollout.builtin.decoder import open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
@@ -36,10 +36,6 @@ from rlhf_cli.rollout.stops import find_stops, settled_text
 
 # should_stop may ask a file system: once in so many rounds.
 ROUNDS_PER_POLL = 8
-
-
-class BatchLimit(int):
-    """A generation.batch_size that is `auto`, but at most this number."""
 
 
 class OutOfGpuMemory(RlhfError):
@@ -67,7 +63,7 @@ def generate(
     new token loses its beginning. Before sampling.min_new_tokens no token may be drawn that ends the text, by EOS or by
     completing a stop string.
 
-    Of several ranks all call it, also those without a request: with batch_size=auto they agree on the free memory.
+    Of several ranks all call it, also those without a request: on GPUs they agree on the free memory.
     wrote is called with the number of a running request and how its text begins: more of it each time, and nothing that
     an end could still take back. Raises StopRequested, as `wrote` may, and OutOfGpuMemory.
     """
@@ -100,17 +96,15 @@ def open_slots(
     requests = [fit_request(request, context_length) for request in demand.requests]
     refill = isinstance(sampling, RolloutConfig) and sampling.refill
     has_turns = demand.max_episodes > 0
-    batch_size = BatchLimit(sys.maxsize) if sampling.batch_size == "auto" else sampling.batch_size
+    most_rows = CPU_ROWS if next(base.parameters()).device.type == "cpu" else sys.maxsize
+    batch_size = most_rows if sampling.batch_size == "auto" else sampling.batch_size
     wanted_rows = min(batch_size, len(requests), demand.max_episodes or batch_size)
     stops = find_stops(base, tokenizer, stop, sampling.stop)
     check_untested_model(base)
     vision = vision_of(base)
     suppressed = () if vision is None else vision.reserved
     with torch.no_grad(), fast_decoding_attention(base), fast_decoding_products(base):
-        if isinstance(batch_size, BatchLimit):
-            capacity = automatic_capacity(base, wanted_rows, requests, has_turns, refill, sampling.top_p)
-        else:
-            capacity = full_capacity(wanted_rows, requests, has_turns)
+        capacity = automatic_capacity(base, wanted_rows, requests, has_turns, refill, sampling.top_p)
         max_rows, num_pages = within_kernel_limits(capacity, base.config)
         columns = num_columns(requests)
         longest_response = max((request.max_new_tokens for request in requests), default=0)

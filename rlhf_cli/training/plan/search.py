@@ -18,14 +18,12 @@ from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING,
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.options import schema
-from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.rollout.vllm.memory import MemoryLimit
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.disk import DiskNeeds
 from rlhf_cli.training.plan.overrides import (
     CHECKPOINTING,
     DEEPSPEED,
-    GENERATION_BATCH,
     OFFLOAD_TRAINER,
     REWARD_BATCH,
     ROWS,
@@ -219,8 +217,6 @@ class Search:
 
     def completed(self, options: Overrides) -> Overrides:
         """Add the settings that follow from a plan's options."""
-        if GENERATION_BATCH in options:  # half of an estimate may be more than the GPU has room for
-            options = options | {GENERATION_BATCH: BatchLimit(options[GENERATION_BATCH])}
         budget, following = self.pass_options(options)
         return options | following | {TOKENS: budget and budget.tokens}
 

@@ -23,7 +23,6 @@ from rlhf_cli.options.automatic.lengths import (
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.automatic.rule import ChosenValues, Phase
 from rlhf_cli.options.schema.options import AutoLength
-from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.storage import stored_samples
 from rlhf_cli.training.plan.inference import WritingStageConfig, holds_sequence
@@ -71,10 +70,7 @@ def measure_responses(
     record.lines[GENERATION_LIMIT.name] = choice
     run.resolve(Phase.POLICY, {})
     note_short_limit(usual, limits[key])
-    # With a raised limit, as many responses as the user has set may no longer fit at a time.
-    is_raised = limits[key] > usual and sampling.engine == "own" and sampling.batch_size != "auto"
-    batch_size = BatchLimit(sampling.batch_size) if is_raised else sampling.batch_size
-    return replace(sampling, max_new_tokens=limits[key], batch_size=batch_size)
+    return replace(sampling, max_new_tokens=limits[key])
 
 
 def _try(

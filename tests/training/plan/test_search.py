@@ -24,7 +24,6 @@ from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.options.schema import SftConfig, to_dict
-from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.store.upgrade import with_newer_options
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.choice import check, choose
@@ -162,7 +161,6 @@ def test_a_failure_outside_of_training_only_halves_its_batch(plan_8b, tmp_path, 
     assert after.options[option] == size // 2
     assert "offload" not in after.arguments
     assert after.plan.needs.seconds < 2 * before.plan.needs.seconds
-    assert isinstance(after.overrides[option], BatchLimit) == (phase == GENERATION)
 
 
 @pytest.mark.parametrize(("memory", "num_starts"), [("auto", 2), ("auto", 5), ("0.3", 2)])
