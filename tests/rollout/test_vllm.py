@@ -273,6 +273,15 @@ def test_a_hybrid_model_gets_no_more_sequences_than_recurrent_states_fit(ranks_o
     assert arguments["gdn_prefill_backend"] == "triton"
 
 
+@pytest.mark.parametrize(("free", "is_planned", "expected"), [(35, True, 0.25), (35, False, 0.3), (90, True, 0.3)])
+def test_a_planned_fraction_never_exceeds_the_automatic_one(ranks_of_one_gpu, free, is_planned, expected):
+    config = AutoConfig.for_model("llama", num_hidden_layers=1)
+    arguments = (VllmConfig(memory=0.3), config, torch.bfloat16, 128, 256, ranks_of_one_gpu)
+    with mock.patch.object(torch.cuda, "mem_get_info", return_value=(free * 2**30, 100 * 2**30)):
+        found = gpu_arguments(*arguments, is_planned=is_planned)
+    assert found["gpu_memory_utilization"] == pytest.approx(expected, abs=0.002)
+
+
 @pytest.fixture
 def ranks_of_one_gpu(monkeypatch):
     monkeypatch.setattr("rlhf_cli.rollout.vllm.memory.gather_objects", lambda value: [value])

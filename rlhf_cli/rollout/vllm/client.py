@@ -53,6 +53,7 @@ class VllmClient:
         seed: What the sampling noise depends on, besides the rank.
         processor: The policy's, if the prompts have images. vLLM then also gets the vision tower.
         sleeps: Whether vLLM releases its GPU memory while it is not `awake`.
+        is_planned: See `gpu_arguments`.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class VllmClient:
         seed: Sequence[int],
         processor: Processor | None = None,
         sleeps: bool = False,
+        is_planned: bool = False,
     ):
         on_cpu = ranks.device.type == "cpu"
         check_images(config.vllm, processor, not on_cpu)
@@ -111,7 +113,7 @@ class VllmClient:
             settings = {"VLLM_CPU_KVCACHE_SPACE": str(cache // 2**30 + 1), "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
         else:
             arguments |= gpu_arguments(
-                config.vllm, self.base.config, dtype, length, rows * group_size, ranks, self.has_images
+                config.vllm, self.base.config, dtype, length, rows * group_size, ranks, self.has_images, is_planned
             )
         self.process = VllmProcess(config.vllm.python_path, ranks, group_size, settings)
         with _model_folder(folder, served, tokenizer, processor, ranks):
@@ -186,14 +188,18 @@ class LearnerClient(VllmClient):
         seed: Sequence[int],
         make_room: Callable[[], AbstractContextManager[None]] = nullcontext,
         processor: Processor | None = None,
+        is_planned: bool = False,
     ):
         self.policy = policy
         self.make_room = make_room
         self._files = WeightFiles()
         self._synced_step: int | None = None
-        sleeps = policy.ranks.device.type != "cpu"
+        ranks = policy.ranks
+        sleeps = ranks.device.type != "cpu"
         with make_room():
-            super().__init__(policy.module, tokenizer, config, policy.ranks, folder, length, seed, processor, sleeps)
+            super().__init__(
+                policy.module, tokenizer, config, ranks, folder, length, seed, processor, sleeps, is_planned
+            )
 
     @memory_phase(GENERATION)
     def sync_weights(self) -> None:

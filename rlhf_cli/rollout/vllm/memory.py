@@ -29,10 +29,6 @@ STEP_TOKENS = 8192  # in a run with images, of one step; vLLM reserves the tower
 LARGEST_IMAGE_PATCHES = 2**16  # or for the largest image, if that has more: this is Qwen3-VL's default limit
 
 
-class MemoryLimit(float):
-    """A generation.vllm.memory that is `auto`, but at most this fraction."""
-
-
 class VllmNeeds:
     """What vLLM needs of each of its GPUs, in bytes.
 
@@ -91,11 +87,7 @@ class VllmNeeds:
 
     def share(self, free: int, total: int) -> float:
         """generation.vllm.memory as a number, for a GPU of `total` bytes of which the trainer leaves `free`."""
-        setting = self.settings.memory
-        available = max(0.0, math.floor(1000 * (free / total - memory.SPARE)) / 1000)
-        if isinstance(setting, MemoryLimit):
-            return min(float(setting), available)
-        return available if setting == "auto" else setting
+        return _automatic_share(free, total) if self.settings.memory == "auto" else self.settings.memory
 
     def num_sequences(self, num_bytes: int) -> int:
         """How many sequences of full length the KV cache holds if vLLM gets `num_bytes` of each GPU."""
@@ -175,8 +167,12 @@ def gpu_arguments(
     max_num_seqs: int,
     ranks: Ranks,
     has_images: bool = False,
+    is_planned: bool = False,
 ) -> dict[str, Any]:
     """The arguments of vLLM that depend on the memory that is free now on the fullest GPU. All ranks call it.
+
+    Args:
+        is_planned: A fraction in `settings` is the memory plan's, so it can only lower what `auto` gives.
 
     Raises:
         ConfigError: vLLM does not fit. It counts as running out of memory, so a training run takes a smaller plan.
@@ -184,6 +180,8 @@ def gpu_arguments(
     gc.collect()
     torch.cuda.empty_cache()
     free, total = min(gather_objects(torch.cuda.mem_get_info(ranks.device)), key=lambda gpu: gpu[0] / gpu[1])
+    if is_planned and settings.memory != "auto" and settings.memory > _automatic_share(free, total):
+        settings = replace(settings, memory="auto")
     needs = VllmNeeds(settings, config, dtype, length, has_images=has_images)
     if problem := needs.problem(free, total):
         raise ConfigError(problem) from torch.OutOfMemoryError(str(problem))
@@ -197,6 +195,10 @@ def gpu_arguments(
         if not shutil.which("nvcc"):  # which FlashInfer needs to compile its kernel
             arguments["gdn_prefill_backend"] = "triton"
     return arguments
+
+
+def _automatic_share(free: int, total: int) -> float:
+    return max(0.0, math.floor(1000 * (free / total - memory.SPARE)) / 1000)
 
 
 def _tower_activations(config: Any) -> int:

@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import product
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 from rlhf_cli.data.token_budget import TokenBudget
@@ -18,7 +19,7 @@ from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING,
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.options import schema
-from rlhf_cli.rollout.vllm.memory import MemoryLimit
+from rlhf_cli.options.schema.options import AUTO
 from rlhf_cli.training.plan import fit
 from rlhf_cli.training.plan.disk import DiskNeeds
 from rlhf_cli.training.plan.overrides import (
@@ -71,7 +72,7 @@ class Needs(NamedTuple):
         seconds: Of a step, or of an iteration, without `common_seconds`. Plans are ranked by it.
         batches: For generation and scoring: the option that sets its batch size, and the size in effect.
         problem: Why vLLM does not fit, if it does not.
-        vllm: None unless the plan decides how much memory vLLM gets.
+        vllm: None without vLLM on GPUs of a known size.
         options: Those that the estimate has chosen itself, because they follow from the memory at rest.
         split_penalty_seconds: What an automatic split of vLLM must save against a layout that needs none.
         common_seconds: The work that hardly depends on the plan: attention, sampling and the host's.
@@ -184,7 +185,7 @@ class Search:
         Args:
             is_last: Take the plan that needs the least in this phase.
         """
-        if phase == VLLM and plan.needs.vllm is not None:
+        if phase == VLLM and plan.needs.vllm is not None and attrgetter(VLLM_MEMORY)(self.config) == AUTO:
             return self._with_room_beside_vllm(plan, plan.needs.vllm, is_last)
         key, size = plan.needs.batches.get(phase, ("", 0))
         if phase in (TRAINING, REFERENCE) and (key := self._pass_option):
@@ -209,10 +210,10 @@ class Search:
         """Take SHRINK of the GPU from vLLM, or else from the trainer. Neither may grow into the freed memory."""
         lowered = round(vllm.planned - SHRINK, 3)
         if lowered < vllm.least:
-            limited = replace(self, vllm_limit={VLLM_MEMORY: MemoryLimit(vllm.planned)})
+            limited = replace(self, vllm_limit={VLLM_MEMORY: vllm.planned})
             return limited.smaller(plan, GENERATION, is_last)
         max_bytes = {**self.max_bytes, GENERATION: fit.with_margin(plan.needs.phases[GENERATION])}
-        search = replace(self, max_bytes=max_bytes, vllm_limit={VLLM_MEMORY: MemoryLimit(lowered)})
+        search = replace(self, max_bytes=max_bytes, vllm_limit={VLLM_MEMORY: lowered})
         return search, search.fastest()
 
     def completed(self, options: Overrides) -> Overrides:

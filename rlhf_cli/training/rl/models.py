@@ -167,8 +167,10 @@ class Models:
         length = self._max_length
         # A resumed run must not replay the sampling noise of the first iterations.
         seed = [config.train.seed, *(self._checkpoint.name.encode() if self._checkpoint else ())]
+        is_planned = self.run.requested.generation.vllm.memory == "auto"
+        folder = self._handed_over
         return LearnerClient(
-            self.policy, tokenizer, config.generation, self._handed_over, length, seed, self._offloaded, self.processor
+            self.policy, tokenizer, config.generation, folder, length, seed, self._offloaded, self.processor, is_planned
         )
 
     @property

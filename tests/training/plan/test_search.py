@@ -175,8 +175,6 @@ def test_each_failure_of_vllm_leaves_more_of_the_gpu_unused(plan_8b, tmp_path, m
         used.append(estimate.total("generate") / USABLE[80])
         fail_in([VLLM], choice, tmp_path)
     assert all(after < before - 0.075 for before, after in pairwise(used)), used
-    # On a GPU with only 20% free, the limit must not make vLLM ask for more than `auto` would.
-    assert estimate.vllm.share(20 * GIB, 100 * GIB) == (0.1 if memory == "auto" else 0.3)
 
 
 @pytest.mark.exhaustive

@@ -33,7 +33,7 @@ from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.rollout.builtin.capacity import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.vllm.images import check_images
-from rlhf_cli.rollout.vllm.memory import RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
+from rlhf_cli.rollout.vllm.memory import RESIDENT, VllmNeeds, plan_vllm
 from rlhf_cli.training.plan import cost, fit
 from rlhf_cli.training.plan.fit import gib
 from rlhf_cli.training.plan.recomputation import LargestPass
@@ -161,10 +161,8 @@ class Estimate:
         return self.vllm.problem(self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
 
     def vllm_fractions(self) -> VllmFractions | None:
-        """Return vLLM's part of a GPU; None if the user has set it, vLLM is not used, or the GPUs are unknown."""
-        setting = self.config.generation.vllm.memory
-        is_automatic = setting == "auto" or isinstance(setting, MemoryLimit)
-        if self.vllm is None or self.gpu_bytes is None or not is_automatic:
+        """Return vLLM's part of a GPU; None if vLLM is not used, or the GPUs are unknown."""
+        if self.vllm is None or self.gpu_bytes is None:
             return None
         planned = self.vllm.share(self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
         return VllmFractions(planned, self.vllm.minimum / self.gpu_bytes)
