@@ -78,12 +78,6 @@ class AutoLength(int):
     """A number of tokens that was chosen for an option set to "auto"."""
 
 
-class LimitedIterations(int):
-    """The iterations of a run that has train.epochs, and num_iterations as a `limit`."""
-
-    limit: int
-
-
 def is_unset(field: dataclasses.Field[Any], value: object) -> bool:
     """Whether a plain value is the word for an option's `Unset` default."""
     return isinstance(field.default, Unset) and value == repr(field.default)

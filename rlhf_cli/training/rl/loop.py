@@ -402,7 +402,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
         state = self.state
         delivery = Delivery(self.models, state)
         metrics = delivery.metrics
-        advice = stronger_run(self.config, length_in_iterations(self.config), self._default_lr)
+        advice = stronger_run(self.config, length_in_iterations(self.config, self.run.requested), self._default_lr)
         run.stop_progress()
         with self.checkpointer.saving_on_failure():
             delivery.check(self._measure_probe, advice)

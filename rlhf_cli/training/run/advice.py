@@ -10,7 +10,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.options.schedule import num_steps, steps_per_epoch
 from rlhf_cli.options.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
 from rlhf_cli.options.schema.effects import length_options
-from rlhf_cli.options.schema.options import LimitedIterations
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.training.run.commands import as_value
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning in its dry run
@@ -47,16 +47,17 @@ def _extending(config: TrainingStageConfig) -> tuple[str, ...]:
     return ("resume=auto",) if config.resume in ("redo", "never") else ()  # redo would train it again from the start
 
 
-def length_in_iterations(config: RlConfig) -> RunLength:
+def length_in_iterations(config: RlConfig, requested: RlConfig) -> RunLength:
+    """The length of an RL run. `requested` has the user's num_iterations, which limits train.epochs."""
     iterations = config.iterations
     steps = iterations.num_iterations * iterations.num_steps
     wanted = max(ADVISED_STEPS, 2 * steps)
-    count = iterations.num_iterations
+    limit = requested.iterations.num_iterations
     wanted_count = math.ceil(wanted / iterations.num_steps)
     options = []
     if config.train.epochs is not None:
         options.append(f"train.epochs={config.train.epochs * math.ceil(wanted / steps):g}")
-    if config.train.epochs is None or (isinstance(count, LimitedIterations) and count.limit < wanted_count):
+    if config.train.epochs is None or (not isinstance(limit, Unset) and limit < wanted_count):
         options.append(f"{config.stage}.num_iterations={wanted_count}")
     length = RunLength(steps, " ".join(options))
     if config.train.save_every or config.models.keeps_final_state:

@@ -48,10 +48,10 @@ def test_a_run_says_how_many_prompts_it_takes():
 
 
 def test_advice_lengthens_a_run_by_the_option_that_decides():
-    config = with_epochs(config_of("grpo", "train.epochs=1.5"), 100_000)
-    assert length_in_iterations(config).longer == "train.epochs=3"
-    config = with_epochs(config_of("grpo", "train.epochs=1.5 grpo.num_iterations=50"), 100_000)
-    assert length_in_iterations(config).longer == "train.epochs=3 ppo.num_iterations=100"
+    config = config_of("grpo", "train.epochs=1.5")
+    assert length_in_iterations(with_epochs(config, 100_000), config).longer == "train.epochs=3"
+    config = config_of("grpo", "train.epochs=1.5 grpo.num_iterations=50")
+    assert length_in_iterations(with_epochs(config, 100_000), config).longer == "train.epochs=3 ppo.num_iterations=100"
 
 
 @pytest.mark.parametrize(

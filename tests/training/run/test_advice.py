@@ -25,7 +25,7 @@ def composed(stage, words):
 
 def length(config, num_rows=1000, world_size=1):
     if STAGES[config.stage].iterates:
-        return length_in_iterations(config)
+        return length_in_iterations(config, config)
     return length_in_epochs(config, num_rows, world_size)
 
 

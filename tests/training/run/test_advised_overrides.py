@@ -57,7 +57,12 @@ def ended(config, rewards, signs=None, kl=0.0, episodes=0, **entries):
 
 
 def failure(config, *arguments, **entries):
-    return find_failure(config, *ended(config, *arguments, **entries))
+    planned = with_epochs(config, NUM_PROMPTS)
+    return find_failure(planned, *ended(planned, *arguments, **entries), requested=config)
+
+
+def rl_length(config):
+    return length_in_iterations(with_epochs(config, NUM_PROMPTS), config)
 
 
 def notice_of(warn, *arguments):
@@ -66,10 +71,10 @@ def notice_of(warn, *arguments):
 
 
 RL_MESSAGES = {
-    "few steps": lambda config: notice_of(few_steps, length_in_iterations(config)),
-    "a part of the prompts": lambda config: describe_epochs(config, NUM_PROMPTS),
-    "a low rate": lambda config: stronger_run(config, length_in_iterations(config), default_lr=1e-4),
-    "a short run": lambda config: stronger_run(config, length_in_iterations(config), default_lr=1e-6),
+    "few steps": lambda config: notice_of(few_steps, rl_length(config)),
+    "a part of the prompts": lambda config: describe_epochs(with_epochs(config, NUM_PROMPTS), NUM_PROMPTS),
+    "a low rate": lambda config: stronger_run(config, rl_length(config), default_lr=1e-4),
+    "a short run": lambda config: stronger_run(config, rl_length(config), default_lr=1e-6),
     "no gradient": lambda config: failure(config, [0, 0], symptoms=["equal_rewards"], episodes=1000),
     "a fall": lambda config: failure(config, [1, 0]),
     "a shared phrase": lambda config: failure(config, [0, 1], {"overlap_rise": 1}),
@@ -110,9 +115,10 @@ def follow(stage, words, message):
 def test_the_advice_of_an_rl_run(command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     words = [*INPUTS, "reward.sources=[{path: org/rm}]", "ppo.rollout_batch_size=64", *GRPO_COMMANDS[command]()]
-    config = with_epochs(composed("grpo", words).config, NUM_PROMPTS)
+    requested = composed("grpo", words).config
+    config = with_epochs(requested, NUM_PROMPTS)
     for name, message in RL_MESSAGES.items():
-        advised = with_epochs(follow("grpo", words, message(config)), NUM_PROMPTS)
+        advised = with_epochs(follow("grpo", words, message(requested)), NUM_PROMPTS)
         if name in ("few steps", "a short run", "no gradient"):
             assert advised.ppo.num_iterations >= 2 * config.ppo.num_iterations, name
         if name == "a part of the prompts":

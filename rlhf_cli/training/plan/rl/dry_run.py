@@ -185,7 +185,7 @@ def show_plan[ConfigT: RlConfig](
         samples += placeholder_samples(config.reward.sources, prompts.eval, format, episode)
     for_teacher = teacher.rendered(samples[0]) if teacher else samples[0]
     show_inputs(display, WITH_PLACEHOLDER, rl_inputs(config, format, rewards.sources, samples, for_teacher))
-    few_steps(length_in_iterations(config))
+    few_steps(length_in_iterations(config, requested))
     finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu), choose_for)
 
 

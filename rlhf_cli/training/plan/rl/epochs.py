@@ -6,7 +6,7 @@ import math
 
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.edits import with_values
-from rlhf_cli.options.schema.options import LimitedIterations, Unset
+from rlhf_cli.options.schema.options import Unset
 
 
 def with_epochs[ConfigT: RlConfig](config: ConfigT, num_prompts: int) -> ConfigT:
@@ -17,8 +17,7 @@ def with_epochs[ConfigT: RlConfig](config: ConfigT, num_prompts: int) -> ConfigT
         needed = round(config.train.epochs * num_prompts / config.iterations.num_prompts, 6)  # 0.1 * 30 exceeds 3
         count = max(1, math.ceil(needed))
         if not isinstance(limit, Unset):
-            count = LimitedIterations(min(count, limit))
-            count.limit = limit
+            count = min(count, limit)
     return with_values(config, {f"{config.stage}.num_iterations": count})
 
 

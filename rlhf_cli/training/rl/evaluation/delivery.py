@@ -81,7 +81,7 @@ class Delivery:
         iteration = self.outcome.iteration
         run = self.models.run
         losses = [line["loss"] for line in read_metrics(run.run_dir) if "loss" in line] if run.ranks.is_main else []
-        if failure := find_failure(self.config, state, self.outcome, losses):
+        if failure := find_failure(self.config, state, self.outcome, losses, run.requested):
             fail_result(failure)
         if not history.probe:
             return

@@ -22,11 +22,14 @@ from rlhf_cli.training.run.movement import find_divergence
 LEAST_DIVERGENCE = 0.2  # nats per token from a teacher, so that a spike must reach one nat
 
 
-def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Sequence[float] = ()) -> str | None:
+def find_failure(
+    config: RlConfig, state: RlState, outcome: Outcome, losses: Sequence[float] = (), requested: RlConfig | None = None
+) -> str | None:
     """Return why a finished run fails with its result, and what to do; None if it succeeds.
 
     Args:
         losses: Of the iterations. They decide in a stage that optimizes no reward.
+        requested: The config as the user gave it, if that differs.
     """
     if state.history.engine_fault:
         return f"the responses of iteration {state.iteration} are not the policy's, since {state.history.engine_fault}"
@@ -37,7 +40,7 @@ def find_failure(config: RlConfig, state: RlState, outcome: Outcome, losses: Seq
         return evidence and f"the policy has diverged: {evidence}. {advice}"
     advice += f", or {config.stronger_penalty}"
     if cause := _why_no_gradient(config, state):
-        longer = length_in_iterations(config).advice
+        longer = length_in_iterations(config, requested or config).advice
         return f"it had nothing to learn from: {cause}. Check the reward on samples/, or train for longer {longer}"
     name, fall = _fall(state, outcome.iteration, plan.measure)
     if DIVERGED in state.history.raised and fall.mean > 0:
