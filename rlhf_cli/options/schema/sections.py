@@ -75,7 +75,10 @@ class ParallelConfig(Options):
         affects_result=False,
     )
     profile_step: int | None = opt(
-        None, "write torch's profiler trace of this step, or in RL iteration, to logs/", ge=1, affects_result=False
+        None,
+        "write torch's profiler trace of this step or RL iteration, at most the last, to logs/",
+        ge=1,
+        affects_result=False,
     )
 
     def data_size(self, world_size: int) -> int:

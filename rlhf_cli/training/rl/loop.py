@@ -151,7 +151,7 @@ class IterationLoop[ConfigT: RlConfig, StateT: RlState]:
                 was_evaluated = self.history.evaluated == state.iteration
                 self.clock.reset()
                 self.generator.counts = Counts()
-                with profiling(run, state.iteration + 1, self.config.train.profile_step):
+                with profiling(run, state.iteration + 1, self.config.train.profile_step, total):
                     self._generate_ahead(generate_ahead)
                     self._evaluate_if_due()
                     if self.monitor.is_last:

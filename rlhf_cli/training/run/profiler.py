@@ -15,9 +15,9 @@ NUM_ENTRIES = 10
 
 
 @contextmanager
-def profiling(run: Run, step: int, wanted: int | None) -> Iterator[None]:
+def profiling(run: Run, step: int, wanted: int | None, last: int) -> Iterator[None]:
     """If `step` is the wanted one, write a trace of the body, and print the kernels that took the most time."""
-    if step != wanted:
+    if wanted is None or step != min(wanted, last):
         yield
         return
     with ExitStack() as tracing:

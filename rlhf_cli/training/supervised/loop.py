@@ -258,7 +258,7 @@ class Loop:
             if 0 < config.early_stopping.patience <= state.evaluations_without_gain:
                 return "early_stopped"
             self.engine = self.next_engine(self.engine, state.step)
-            with profiling(self.run, state.step + 1, config.profile_step):
+            with profiling(self.run, state.step + 1, config.profile_step, total_steps):
                 line, stop = self._step()
             notices.handler.collect()
             last = state.step == total_steps

@@ -23,8 +23,8 @@ def printed_by_sft(ranks, run_dir, overrides):
     return terminal.getvalue()
 
 
-def test_a_step_has_its_passes_and_prints_its_ten_largest_operations(run_on_ranks, tmp_path):
-    overrides = words(write_dialogues(tmp_path / "rows.jsonl"), train__max_steps=2, train__profile_step=2)
+def test_the_last_step_stands_in_for_a_later_one_with_its_passes_and_ten_largest_operations(run_on_ranks, tmp_path):
+    overrides = words(write_dialogues(tmp_path / "rows.jsonl"), train__max_steps=2, train__profile_step=3)
     (printed,) = run_on_ranks(1, f"{__name__}:printed_by_sft", run_dir=str(tmp_path / "run"), overrides=overrides)
     found = ranges(tmp_path / "run", 2)
     assert (found["forward"], found["backward"], found["optimizer step"]) == (2, 2, 1), "8 rows in passes of 4"
