@@ -132,7 +132,7 @@ def scratch_run(ranks: Ranks, manifest: Manifest, config_path: str) -> Iterator[
         write_json(Path(scratch) / MANIFEST, {"commits": {}} | manifest)
         listener = StopListener(Path(scratch), ranks.rank)
         run: Run[Any] = Run(from_file(stage.config, Path(config_path)), Path(scratch), ranks, listener, None)
-        run.config = _for_loading(run)
+        run = replace(run, config=_for_loading(run))
         yield run, run.config
 
 
