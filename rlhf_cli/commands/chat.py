@@ -86,6 +86,8 @@ def chat(config: ChatConfig, places: Sequence[str]) -> int:
         stream.reconfigure(errors="replace")  # type: ignore[union-attr]  # the terminal may not know all characters
     quieten_libraries()
     fast_paths.are_on = config.fast_paths
+    if has_person:  # on a GPU, it also compiles kernels
+        print("preparing the models")
     speakers, reward = open_all(config, places)
     talk = Talk(config, speakers, reward, has_person)
     for path in config.image:
