@@ -24,7 +24,7 @@ SUPERVISED = "data.limit=24 train.max_steps=2 train.global_batch_size=8 train.mi
 TEXT = f"{SUPERVISED} data=hh data.path=data/quickstart/sft.jsonl generation.num_prompts=0"
 PAIRS = f"{SUPERVISED} data=hh data.path=data/quickstart/pairs.jsonl"
 RANKINGS = f"{SUPERVISED} data.template=hh data.path=RANKINGS"
-RL = "data.template=hh data.path=data/quickstart/prompts.jsonl data.limit=24 data.num_held_out=0 ppo.num_iterations=1"
+RL = "data.template=hh data.path=data/quickstart/prompts.jsonl data.limit=24 data.num_held_out=0 ppo.num_iterations=2"
 RL += " ppo.rollout_batch_size=16 ppo.num_mini_batches=2 ppo.ppo_epochs=1 train.micro_batch_size=2"
 RL += " generation.max_new_tokens=4"
 CASES = {
@@ -58,7 +58,7 @@ def noting_waits(found):
 
 
 def run_all(jobs):
-    """Run (stage, run directory, words) on one rank. Returns the waits in the last optimizer step of each."""
+    """Run (stage, run directory, words) on one rank. Returns the waits in each optimizer step of each."""
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1", LOCAL_WORLD_SIZE="1")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", RLHF_STORE=f"{jobs[0][1]}.store")
     ranks = distributed.init(timeout_seconds=600.0)
@@ -66,8 +66,8 @@ def run_all(jobs):
 
     def watching(step):
         def watched(*args):
-            waits[-1] = []
-            with noting_waits(waits[-1]):
+            waits[-1].append([])
+            with noting_waits(waits[-1][-1]):
                 return step(*args)
 
         return watched
@@ -76,7 +76,7 @@ def run_all(jobs):
         for owner in Loop, Updater:
             stack.enter_context(mock.patch.object(owner, "_step", watching(owner._step)))
         for stage, run_dir, words in jobs:
-            waits.append(None)
+            waits.append([])
             notices.install(notices.Handler())
             run_stage(stage, ranks, run_dir, words)
     return waits
@@ -97,4 +97,9 @@ def waits(usual_node, tmp_path_factory):
 
 @pytest.mark.parametrize("name", CASES)
 def test_a_step_waits_only_to_read_its_metrics(waits, name):
-    assert waits[name] == ["read_step"]
+    assert waits[name][-1] == ["read_step"]
+
+
+@pytest.mark.parametrize("name", ["ppo", "grpo"])
+def test_the_first_step_of_an_iteration_copies_its_log_probabilities_after_that(waits, name):
+    assert waits[name][-2] in (["read_step"], ["read_step", "gather_tokens"])
