@@ -66,13 +66,6 @@ def compare(run: StoredRun, command: Command, upcoming: Upcoming) -> RunComparis
         accepts_edits = resume == "edited" and stage.trains and bool(options.changes or run.missing_result)
         inputs = _binding(run.compare_inputs(values, upcoming), tuple(options.changes), accepts_edits)
     outdated = [f"{command.spelled(entry.input.option)}: {_describe(entry)}" for entry in inputs if entry.differs]
-    if run.is_complete and run.manifest.get("has_summed_passes"):
-        option = f"{stage.stage}.pass_at_k"
-        reason = f"{command.spelled(option)}: its result counts the weighted sum, and not the verifier"
-        if option in stage.may_change and resume != "keep":  # the stage has kept its responses
-            options.changes[option] = f"{reason}; it is computed again"
-        else:
-            outdated.append(reason)
     holds = {
         Fact.REDO: resume == "redo",
         Fact.KEEP: resume == "keep",

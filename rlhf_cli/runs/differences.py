@@ -27,7 +27,6 @@ from rlhf_cli.store.manifest import (
 )
 
 MICRO_BATCH = "train.micro_batch_size"
-CELL_TYPES = "data.cell_types"
 
 
 class Differences(NamedTuple):
@@ -70,7 +69,7 @@ def compare_options(
     stage = STAGES[values["stage"]]
     config = collect(stage.config, values)[0]
     before, after = _meanings(run, values, config, commanded)
-    neutral = [*neutral_options(config), *([CELL_TYPES] if _may_choose_cell_types(run) else [])]
+    neutral = neutral_options(config)
     conflicts: list[str] = []
     changes = {}
     for key in sorted(before.keys() | after.keys()):
@@ -92,12 +91,6 @@ def compare_options(
     same = [key for key in _lasting_automatic_options(stage) if before.get(key) == after.get(key)]
     values = with_options(values, {key: option_in(run.config, key) for key in same})
     return Differences(changes, conflicts, values, rates)
-
-
-def _may_choose_cell_types(run: StoredRun) -> bool:
-    """A run whose cells were both text and values accepts either type, and another one after it has failed."""
-    is_open = option_in(run.config, CELL_TYPES) == "auto" or run.manifest.get("status") == "failed"
-    return is_open and bool(run.manifest.get("conventions", {}).get("has_untyped_cells"))
 
 
 def _new_rates(

@@ -27,12 +27,12 @@ from rlhf_cli.options.schema.effects import length_options
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.bases import unmark_base
 from rlhf_cli.store.history import note_history
-from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, METRICS, ORIGINALS, OUT_OF_MEMORY, RUN_CONFIG
+from rlhf_cli.store.layout import CHECKPOINTS, DATA_RECORD, MANIFEST, METRICS, ORIGINALS, OUT_OF_MEMORY, RUN_CONFIG
 from rlhf_cli.store.live import PROGRESS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 from rlhf_cli.store.run_files import read_choices
-from rlhf_cli.store.upgrade import MANIFEST_VERSION, is_current
+from rlhf_cli.store.upgrade import is_current, missing_data_record, resumed_manifest
 from rlhf_cli.store.versions import keep_result, next_aside_path
 
 TRIAL = ".rlhf-trial"
@@ -130,15 +130,17 @@ def _write_upgrade(run: StoredRun) -> None:
     if not is_dir(originals):
         originals.parent.mkdir(exist_ok=True)
         with directory_aside(originals) as folder:
-            for name in (RUN_CONFIG, CHOICES, MANIFEST, METRICS, "data.json"):
+            for name in (RUN_CONFIG, CHOICES, MANIFEST, METRICS, DATA_RECORD):
                 if is_file(run_dir / name):
                     shutil.copy2(run_dir / name, folder)
     config = run.config
     if choices := read_choices(run_dir):
         write_json(run_dir / CHOICES, choices)
+    if record := missing_data_record(manifest, run_dir):
+        write_json(run_dir / DATA_RECORD, record)
     write_json(run_dir / MANIFEST, manifest)  # the facts, before the config that they come from is replaced
     freeze(run_dir, config)
-    write_json(run_dir / MANIFEST, manifest | {"schema_version": MANIFEST_VERSION})
+    write_json(run_dir / MANIFEST, resumed_manifest(manifest, config))
 
 
 def _reopen(run: StoredRun, values: dict[str, Any]) -> None:

@@ -108,8 +108,6 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
     manifest |= _history(old)
     if resumed.get("conventions"):
         manifest["conventions"] = resumed["conventions"]
-    elif "train" not in config and old.get("conventions", {}).get("has_untyped_cells"):  # it keeps partial results
-        manifest["conventions"] = {"has_untyped_cells": True}
     if "fitted_head" in resumed:  # a reward model's verdict reads it
         manifest["fitted_head"] = resumed["fitted_head"]
     write_json(run_dir / MANIFEST, manifest)

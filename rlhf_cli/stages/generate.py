@@ -41,7 +41,6 @@ from rlhf_cli.training.rl.responses import (
     warn_of_truncation,
 )
 from rlhf_cli.training.run.automatic import show_block, start_dry_run
-from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.training.run.data.shown_inputs import show_inputs
 from rlhf_cli.training.run.session import Run, as_rank
@@ -56,7 +55,6 @@ def generate(config: GenerateConfig, run: Run[GenerateConfig]) -> dict[str, floa
     questions = prompts_from_main(
         lambda: read_questions(config.model, config.data, run.say, toolbox), ranks, run.run_dir
     )
-    require_cell_types(run, questions.info)
     report_types(questions.info, "any reward that scores the responses")
     template = questions.format.template
     run.update_manifest(**template.manifest_entries, data=questions.info)

@@ -14,6 +14,7 @@ CONFIG = "config.json"  # of a full model
 ADAPTER = "adapter_config.json"
 RUN_CONFIG = "config.yaml"
 METRICS = "metrics.jsonl"
+DATA_RECORD = "data.json"  # see training/run/data/record.py
 CHECKPOINTS = "checkpoints"
 LOOP_STATE = "loop_state.json"  # in a checkpoint
 ORIGINALS = ".before_upgrade"  # in a resumed run: the files that an upgrade has replaced

@@ -10,16 +10,12 @@ from rlhf_cli.store.status import Status
 
 
 class Conventions(TypedDict, total=False):
-    """What a run has done so far where a new run does otherwise. It keeps these, since its weights depend on them."""
+    """Where a run differs from a new one, such that its stored weights would otherwise be read wrongly."""
 
-    adds_pad_token: bool  # it pads with a token that it added to the vocabulary
-    scores_at_eos: Literal["always", "plain_text"]  # even if the head that it continues was read elsewhere
-    drops_head_scale: bool  # it trains without the factor and the bias of that head
-    drops_marks: bool  # the template `none` joins the turns of a transcript without their marks
-    joins_messages: bool  # a model without a chat template does not get one
-    has_untyped_cells: bool  # its code has got a table's cells as both text and values, until data.cell_types is set
-    shares_template: bool  # its teacher reads prompts in the student's chat template
-    lacks_data_record: bool  # it has started without data.json
+    adds_pad_token: bool  # its embeddings have a row for the pad token that it added
+    scores_at_eos: Literal["always", "plain_text"]  # its head is trained there, even if it came from another token
+    drops_head_scale: bool  # its head is trained without the factor and the bias of the one that it continues
+    joins_messages: bool  # it is trained without a chat template, even if a failed start has reset `template`
 
 
 class Manifest(TypedDict, total=False):
@@ -78,7 +74,6 @@ class Manifest(TypedDict, total=False):
     output: Mapping[str, Any] | None  # kind, task, format, and a path within the run
     output_files: Stamps
     metrics: dict[str, Any]
-    has_summed_passes: bool  # its pass@k is that of a weighted sum, not of the verifier
     alarms: list[dict[str, Any]]
     failure: str | None  # why the result of a finished run is unusable, until the user accepts it
     selection: Mapping[str, Any] | None

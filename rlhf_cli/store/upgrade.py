@@ -26,7 +26,7 @@ from rlhf_cli.options.schema.options import AUTO, item_class, known_keys
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
 from rlhf_cli.options.schema.reward import ANY_CONTEXT
 from rlhf_cli.options.schema.source_types import type_of
-from rlhf_cli.store.layout import CHECKPOINTS, LOOP_STATE, METRICS, RUN_CONFIG
+from rlhf_cli.store.layout import CHECKPOINTS, DATA_RECORD, LOOP_STATE, METRICS, RUN_CONFIG
 
 Values = dict[str, Any]
 
@@ -99,12 +99,6 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
         manifest["derived"] = _unrecorded_values(run_dir) | manifest["derived"]
     if _started_before(manifest, "0.9.0"):
         manifest["conventions"] = _conventions(manifest)
-    if _started_before(manifest, "0.11.0") and option_in(_stored_config(run_dir), "data.cell_types") == AUTO:
-        manifest["conventions"] = manifest.get("conventions", {}) | {"has_untyped_cells": True}
-    if _started_before(manifest, "0.11.0") and manifest.get("stage") == "distill":
-        manifest["conventions"] = manifest.get("conventions", {}) | {"shares_template": True}
-    if _written_before(manifest, "0.11.0") and _has_summed_passes(_stored_config(run_dir)):
-        manifest["has_summed_passes"] = True
     if manifest.get("template") == "none" and (sources := _entries(manifest["data"])):
         manifest["template_options"] = _with_conversations(manifest.get("template_options") or {}, sources)
     if _started_before(manifest, "0.5.0") and manifest.get("stage") == "rm":
@@ -121,15 +115,6 @@ def _unnoticed_leaks(manifest: Mapping[str, Any]) -> list[Values]:
     return [{"name": "inherited_leakage", "step": 0, "message": text} for text in texts]
 
 
-def _has_summed_passes(config: Any) -> bool:
-    """Return whether a run reports pass@k, and its total reward can differ from the verifier's verdict."""
-    sources = _entries(option_in(config, "reward.sources"))
-    is_plain = all(source.get("weight", 1) == 1 and not source.get("partial_credit") for source in sources)
-    is_requested = option_in(config, "score.pass_at_k") or option_in(config, "evaluate.pass_at_k")
-    is_sum = len(sources) + bool(option_in(config, "environment.factory")) > 1
-    return bool(is_requested) and (is_sum or not is_plain)
-
-
 def _with_policy_limit(derived: Mapping[str, Any]) -> Values:
     """Up to 0.10.0, a run stored the length limit of one policy, and the digests of that policy and its prompts."""
     limit = derived.get("generation.max_new_tokens")
@@ -141,9 +126,7 @@ def _conventions(manifest: Mapping[str, Any]) -> Values:
     """Return the `Conventions` of a run."""
     facts: Values = {
         "adds_pad_token": manifest["schema_version"] == 1,
-        "lacks_data_record": _started_before(manifest, "0.3.0"),
         "drops_head_scale": _started_before(manifest, "0.7.0"),
-        "drops_marks": _started_before(manifest, "0.8.0"),
         "joins_messages": _started_before(manifest, "0.9.0"),
     }
     if _started_before(manifest, "0.8.0"):
@@ -183,6 +166,40 @@ def _unrecorded_values(run_dir: Path) -> Values:
         rates = {"optim.lr": option_in(state, "loop.lr"), "ppo.critic_lr": option_in(state, "loop.critic_lr")}
         values |= {option: rate for option, rate in rates.items() if rate}
     return values
+
+
+# --- entries that only a resume needs
+
+UNKNOWN_PARSER: Values = {"parser": None, "entry": None, "options": {}}
+
+
+def resumed_manifest(manifest: Mapping[str, Any], config: Mapping[str, Any]) -> Values:
+    """Return the manifest that a resume stores. Before 0.11.0, code got a table's cells as both text and values."""
+    sources = _entries(option_in(config, "reward.sources"))
+    has_function = any(source.get("type") == "function" for source in sources)
+    has_code = has_function or option_in(config, "environment.factory") or option_in(config, "environment.agent")
+    had_both = _numbers(manifest.get("started_by")) < [0, 11] and option_in(config, "data.cell_types") == AUTO
+    tables = [source["path"] for source in _entries(manifest["data"]) if source.get("cell_types")]
+    changes = [f"{path}: each cell is now either text or a value" for path in tables if had_both and has_code]
+    added = [{"time": None, "changes": changes}] if changes else []
+    return {**manifest, "schema_version": MANIFEST_VERSION, "data_changes": [*manifest["data_changes"], *added]}
+
+
+def missing_data_record(manifest: Mapping[str, Any], run_dir: Path) -> Values | None:
+    """Return data.json for a run from before 0.3.0, which stored the digests only with its progress."""
+    if _numbers(manifest.get("started_by")) >= [0, 3]:
+        return None
+    states = map(read_object, presence.entries(run_dir / CHECKPOINTS, f"*step_*/{LOOP_STATE}"))
+    requests = map(read_object, presence.entries(run_dir, "samples/*iteration_*/request.json"))
+    digests = [request.get("data") for request in requests]
+    digests += [option_in(state, "loop.data_digest") for state in states]
+    newest = next(filter(None, reversed(digests)), "")
+    datasets = {}
+    for role, digest, sources in ("data", newest[:32], manifest["data"]), ("ptx", newest[32:], []):
+        if digest:
+            datasets[role] = {"run_digest": digest, "digest": digest, "sources": sources, **UNKNOWN_PARSER}
+    stored = read_object(run_dir / DATA_RECORD).get("datasets", {})
+    return {"version": 1, "datasets": datasets | stored} if datasets else None
 
 
 # --- metrics.jsonl

@@ -34,7 +34,9 @@ def test_a_run_that_continues_a_published_head(tmp_path, monkeypatch, release, r
     config = compose_stage("rm", [f"model.path={tmp_path / 'rm'}"]).config
     run = SimpleNamespace(run_dir=tmp_path / "run", config=config)
     (run.run_dir / "checkpoints/step_00000001").mkdir(parents=True)
-    write_json(run.run_dir / "manifest.json", {"schema_version": 2, "started_by": release})
+    stored = {"template": "none", "template_options": {"keeps_transcripts": True} if keeps_marks else {}}
+    stored |= {"schema_version": 2, "started_by": release, "data": [{"formats": ["hh"]}]}
+    write_json(run.run_dir / "manifest.json", stored)
 
     for _ in range(2):
         architecture = tiny_config()

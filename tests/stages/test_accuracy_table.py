@@ -229,30 +229,6 @@ def as_release_0_10(run):
     (run / "manifest.json").write_text(json.dumps(manifest))
 
 
-@pytest.mark.exhaustive
-def test_a_repeated_command_does_not_keep_the_pass_at_k_of_a_sum(place, tmp_path, forked_rank, capfd):
-    common = [f"reward.sources=[{{type: math}}, {LAYOUT}]", "logging.progress=none"]
-    evaluate = ["evaluate", *sampling(place), *common, f"evaluate.policies=[{place}/a]", "evaluate.pass_at_k=[1]"]
-    evaluate.append(f"run_dir={tmp_path / 'evaluate'}")
-    assert cli.main(evaluate) == 0
-    result = tmp_path / "evaluate/evaluation.json"
-    right = result.read_text()
-    result.write_text("{}")
-    as_release_0_10(result.parent)
-    assert (cli.main([*evaluate, "resume=keep"]), result.read_text()) == (0, "{}")
-    assert cli.main(evaluate) == 0
-    assert json.loads(result.read_text())["policies"] == json.loads(right)["policies"]
-    assert "has_summed_passes" not in read_manifest(result.parent)
-
-    score = ["score", *common, f"data.path={result.parent}", "score.pass_at_k=[1]", f"run_dir={tmp_path / 'score'}"]
-    assert cli.main(score) == 0
-    as_release_0_10(tmp_path / "score")
-    capfd.readouterr()
-    assert cli.main(score) == 2
-    assert "score.pass_at_k" in capfd.readouterr().err
-    assert cli.main([*score, "resume=keep"]) == 0
-
-
 @pytest.mark.parametrize("stage", ["score", "evaluate"])
 @pytest.mark.exhaustive_cases("evaluate")
 def test_pass_at_k_needs_a_verifier_unless_a_stored_run_is_kept(place, tmp_path, forked_rank, capfd, stage):

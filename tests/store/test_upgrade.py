@@ -27,6 +27,7 @@ from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.run_files import read_choices
 from rlhf_cli.store.upgrade import MANIFEST_VERSION, RENAMED_METRICS, upgrade_loop_state
+from rlhf_cli.training.run.data.record import read_record
 from tests.releases import RELEASES, read_json, rewind, unpack
 from tests.support.stored_runs import take_directory
 
@@ -100,6 +101,37 @@ def test_a_resume_writes_what_was_read_and_keeps_the_originals(release, name, tm
     assert originals.keys() >= (set() if is_current else {"config.yaml", "manifest.json", "metrics.jsonl"})
     stage, *words = read_json(release, "commands.json")[name]
     assert step_of(stage, *words, "resume=redo") is Step.RESUME
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "cell_types", "is_changed"),
+    [
+        ("0.10.0", "ppo", {"target": "numbers"}, True),
+        ("0.10.0", "ppo", {}, False),
+        ("0.10.0", "sft", {"target": "numbers"}, False),  # it has no code
+        ("0.2.0", "ppo", {"target": "numbers"}, False),  # it keeps getting text
+        ("0.11.0", "ppo", {"target": "numbers"}, False),
+    ],
+)
+def test_cells_that_were_both_text_and_values_are_changed_data(release, name, cell_types, is_changed, tmp_path):
+    unpack(release, tmp_path)
+    run_dir = Path("runs", name)
+    update_manifest(run_dir, data=[read_manifest(run_dir)["data"][0] | {"cell_types": cell_types}])
+    assert read_manifest(run_dir)["data_changes"] == []
+    for _ in range(2):
+        run = StoredRun.open(run_dir)
+        acquire(run, run.config, is_new=False).close()
+    assert len(read_manifest(run_dir)["data_changes"]) == is_changed
+
+
+def test_a_resume_gives_a_run_without_data_json_the_record_of_both_datasets(tmp_path):
+    unpack("0.2.0", tmp_path)
+    run = StoredRun.open(Path("runs/ppo"))
+    (state,) = run.path.glob("checkpoints/step_*/loop_state.json")
+    write_json(state, {"loop": {"data_digest": "a" * 32 + "b" * 32}})
+    acquire(run, run.config, is_new=False).close()
+    assert read_record(run.path, "data") == ("a" * 32, None, "a" * 32, None, run.manifest["data"], {})
+    assert read_record(run.path, "ptx") == ("b" * 32, None, "b" * 32, None, [], {})
 
 
 @pytest.mark.parametrize("stage", ["ppo", "grpo"])

@@ -84,7 +84,6 @@ from rlhf_cli.training.rl.responses import (
 )
 from rlhf_cli.training.rl.samples import show_changes
 from rlhf_cli.training.run.automatic import context_of, show_block, start_dry_run
-from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.training.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, WITH_PLACEHOLDER, show_inputs
@@ -108,7 +107,6 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     from_main(lambda: check_reward_models(config, questions))
     for name, verdict in stored_verdicts(config.reward):
         run.detail(f"reward {name}: {verdict}")
-    require_cell_types(run, questions.info, sources)
     preferences = from_main(lambda: annotated_pairs(config))
     processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
     sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say, processors=processors))

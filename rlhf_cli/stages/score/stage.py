@@ -56,7 +56,6 @@ from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, to
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
 from rlhf_cli.store.layout import COMPARISONS
 from rlhf_cli.training.plan.reward_models import describe_memory
-from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.leakage import warn_of_trained_rows
 from rlhf_cli.training.run.data.shown_inputs import EXAMPLE, reward_inputs, show_inputs
 from rlhf_cli.training.run.partial import Progress, open_unfinished
@@ -76,7 +75,6 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     run.announce("loading the reward sources")
     check_functions(config.reward)
     rewards = open_rewards(config.reward, ranks.device)
-    require_cell_types(run, info, rewards.sources)
     rewards.expect_data(info, bool(survey.images))
     from_main(lambda: rewards.check_tests(texts[0] for _, texts in scorable_rows(config.data)))
     from_main(lambda: rewards.check_references(texts[0] for _, texts in scorable_rows(config.data)))

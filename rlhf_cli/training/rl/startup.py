@@ -32,8 +32,6 @@ from rlhf_cli.training.rl.models import Models
 from rlhf_cli.training.rl.regrading import forget_regraded_scores
 from rlhf_cli.training.rl.saving import RlCheckpointer
 from rlhf_cli.training.rl.state import RlState
-from rlhf_cli.training.run.data.as_started import conventions_of
-from rlhf_cli.training.run.data.cell_choice import require_cell_types
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, load_prompts
 from rlhf_cli.training.run.model.response_limit import note_short_limit, trial_facts
@@ -98,7 +96,7 @@ def _load_models(
     is_resumed = checkpoint is not None
     from_main(lambda: check_reward_rows(config, prompts, is_resumed))
     from_main(lambda: check_reward_models(config, prompts, longest_context(config, prompts), is_resumed))
-    teacher_prompts = open_teacher_prompts(config, bundle, prompts, conventions_of(run))
+    teacher_prompts = open_teacher_prompts(config, bundle, prompts)
     run.announce("loading the models")
     check_functions(config.reward)
     models = Models(run, bundle, checkpoint, teacher_prompts)
@@ -114,7 +112,6 @@ def _prepare_rewards(models: Models, prompts: PreparedPrompts, state: RlState) -
     def trainer_state() -> TrainerState:
         return TrainerState(state.iteration, run.config.iterations.num_iterations, state.cursor / len(prompts.train))
 
-    require_cell_types(run, prompts.info, models.rewards.sources)
     models.rewards.expect_data(prompts.info, models.bundle.has_images)
     for name, description in models.rewards.describe(lambda: map(prompt_text, prompts.train), has_episodes).items():
         run.say(f"{name}: {description}")

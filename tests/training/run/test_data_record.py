@@ -13,7 +13,6 @@ from rlhf_cli.common.files import write_json
 from rlhf_cli.data.prepare.cache import READING
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.training.run.data.record import read_record
 from tests.releases import read_json, rewind, unpack
 from tests.support.rl_cases import Runs
@@ -121,18 +120,11 @@ INCOMPLETE = [None, '{"version": 1, "datasets": {}}', record_file(run_digest="an
 
 
 @pytest.mark.parametrize("text", [*CORRUPT, *INCOMPLETE])
-@pytest.mark.parametrize("release", ["0.2.0", "0.3.0", "0.4.0"])
-def test_only_a_release_without_data_json_may_lack_its_record(run_dir, text, release):
-    update_manifest(run_dir, started_by=release if release == "0.4.0" else None)
-    if release == "0.2.0":
-        (run_dir / "choices.json").unlink()
+def test_a_run_with_a_checkpoint_needs_its_record(run_dir, text):
     if text is not None:
         (run_dir / "data.json").write_text(text)
-    if release == "0.2.0" and text in INCOMPLETE:
-        assert read_record(run_dir, "data").parser is None
-    else:
-        with pytest.raises(CheckpointError, match=r"data\.json"):
-            read_record(run_dir, "data")
+    with pytest.raises(CheckpointError, match=r"data\.json"):
+        read_record(run_dir, "data")
 
 
 def test_a_corrupt_checkpoint_does_not_discredit_the_record(run_dir):

@@ -58,7 +58,6 @@ from rlhf_cli.training.plan.tensor_parallel import count_node_ranks
 from rlhf_cli.training.run.advice import few_steps, length_in_iterations
 from rlhf_cli.training.run.automatic import apply_phase
 from rlhf_cli.training.run.commands import command_name
-from rlhf_cli.training.run.data.as_started import conventions_of
 from rlhf_cli.training.run.data.images import describe_images, for_data, load_text
 from rlhf_cli.training.run.data.inputs import TokenizerBundle, load_policy_bundle, prepare_rl_prompts
 from rlhf_cli.training.run.data.leakage import prompt_digests, trained_digests
@@ -104,7 +103,7 @@ def show_plan[ConfigT: RlConfig](
     longest = longest_context(config, prompts)
     is_resumed = planned_command.get(PlannedCommand()).resumed is not None
     check_reward_models(config, prompts, longest, is_resumed)
-    teacher = open_teacher_prompts(config, bundle, prompts, conventions_of(None))
+    teacher = open_teacher_prompts(config, bundle, prompts)
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
     engine: Rows = []

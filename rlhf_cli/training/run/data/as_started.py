@@ -59,7 +59,7 @@ def template_as_started(template: Template, run: Run[Any] | None) -> Template:
     """A resumed run and a branch keep the form of their transcripts."""
     if run is None or not template.keeps_transcripts:
         return template
-    if conventions_of(run).get("drops_marks"):
+    if as_trained(template, from_main(lambda: read_manifest(run.run_dir))).drops_marks:
         return template.without_marks()
     parent = run.config.models.continued_run if isinstance(run.config, RlConfig) else None
     return template if parent is None else as_trained(template, read_manifest(Path(parent).expanduser()))

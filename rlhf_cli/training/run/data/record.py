@@ -19,13 +19,10 @@ from rlhf_cli.data.prepare.record import Prepare, Prepared, Record, data_changed
 from rlhf_cli.distributed.checkpoint import saved_state
 from rlhf_cli.distributed.ranks import from_main, gather_objects, local_first
 from rlhf_cli.errors import CheckpointError, DataError
-from rlhf_cli.store.layout import has_iterations
-from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.training.run.data.cell_choice import had_untyped_cells
+from rlhf_cli.store.layout import DATA_RECORD, has_iterations
 from rlhf_cli.training.run.data.reparse import edited_inputs, parse_again
 from rlhf_cli.training.run.session import Run
 
-RECORD = "data.json"
 RECORD_VERSION = 1
 DIGEST_LENGTH = 32  # a PPO checkpoint holds the digest of its prompts, followed by that of its pretraining text
 
@@ -54,7 +51,7 @@ def _load[PreparedT: Prepared](
     if record is None:
         prepared = prepare(data)
         record = record_of(prepared, prepared.digest, {})
-    elif record.parser == parser_version() and not (data.cell_types != "auto" and had_untyped_cells(run)):
+    elif record.parser == parser_version():
         prepared, record = _load_unchanged(run, data, prepare, record)
     else:
         prepared, record = parse_again(run, data, prepare, record, has_sides=role == "data")
@@ -81,7 +78,7 @@ def _load_unchanged[PreparedT: Prepared](
 
 def _read_all(run_dir: Path) -> dict[str, Record]:
     """The records by role; {} without the file. Raises CheckpointError if it is corrupt or of a newer release."""
-    path = run_dir / RECORD
+    path = run_dir / DATA_RECORD
     if not presence.exists(path):
         return {}
     try:
@@ -110,7 +107,8 @@ def _is_well_formed(record: Record) -> bool:
 
 def _unusable(run_dir: Path, problem: str) -> CheckpointError:
     consequence = "so the run cannot check that it resumes on the same data"
-    return CheckpointError(f"{run_dir / RECORD} {problem}, {consequence}; restore the file, or use another run_dir")
+    advice = "restore the file, or use another run_dir"
+    return CheckpointError(f"{run_dir / DATA_RECORD} {problem}, {consequence}; {advice}")
 
 
 def _write_record(run_dir: Path, role: Role, record: Record) -> None:
@@ -118,7 +116,7 @@ def _write_record(run_dir: Path, role: Role, record: Record) -> None:
     with suppress(CheckpointError):  # a run that starts over replaces the file; any other has read it by now
         records = _read_all(run_dir)
     datasets = {name: entry._asdict() for name, entry in (records | {role: record}).items()}
-    write_json(run_dir / RECORD, {"version": RECORD_VERSION, "datasets": datasets})
+    write_json(run_dir / DATA_RECORD, {"version": RECORD_VERSION, "datasets": datasets})
 
 
 def read_record(run_dir: Path, role: Role) -> Record | None:
@@ -134,10 +132,7 @@ def read_record(run_dir: Path, role: Role) -> Record | None:
     record = _read_all(run_dir).get(role)
     if record is not None and record.run_digest in digests:
         return record
-    manifest = read_manifest(run_dir)
-    if manifest.get("conventions", {}).get("lacks_data_record"):
-        return Record(digests[0], None, digests[0], None, manifest["data"] if role == "data" else [], {})
-    exists = presence.exists(run_dir / RECORD)
+    exists = presence.exists(run_dir / DATA_RECORD)
     raise _unusable(run_dir, f"lacks this run's record of {role!r}" if exists else "is missing")
 
 

@@ -21,7 +21,6 @@ from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.store.artifacts import find
-from rlhf_cli.store.record import Conventions
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.start import find_start, policy_config
 
@@ -65,9 +64,7 @@ class TeacherPrompts(NamedTuple):
         return found.sequences[0].input_ids
 
 
-def open_teacher_prompts(
-    config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPrompts, conventions: Conventions
-) -> TeacherPrompts | None:
+def open_teacher_prompts(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPrompts) -> TeacherPrompts | None:
     """Return None if there is no teacher, or if it reads the student's tokens.
 
     Raises:
@@ -75,7 +72,7 @@ def open_teacher_prompts(
         ModelError: The templates differ, and the student's is in the responses too, between their turns.
     """
     has_conversations = any(info.get("conversations") for info in prompts.info)
-    if not (config.models.has_teacher and has_conversations) or conventions.get("shares_template"):
+    if not (config.models.has_teacher and has_conversations):
         return None
     named = str(config.models.reference)
     artifact = find(named)
