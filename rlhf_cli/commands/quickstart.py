@@ -75,8 +75,8 @@ def commands(runs: str, overrides: list[str]) -> list[list[str]]:
 
     from_sft = ("conf=quickstart", f"model.path={runs}/sft")
     reward = f"reward.sources=[{{path: {as_value(f'{runs}/rm_merged')}}}]"
-    # The reward model has held out the last rows. Earlier releases scored the first ones, so their result is replaced.
-    held_out_pairs = (f"data.path={QUICKSTART_DATA}/pairs.jsonl", 'data.split="[-200:]"', "resume=redo")
+    # The reward model has held out the last rows.
+    held_out_pairs = (f"data.path={QUICKSTART_DATA}/pairs.jsonl", 'data.split="[-200:]"')
     return [
         command("sft", "sft", "conf=quickstart"),
         command("rm", "rm", *from_sft),

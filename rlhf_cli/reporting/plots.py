@@ -74,9 +74,6 @@ class RunMetrics:
 
     def series(self, *names: str, against: str = "step") -> list[Point]:
         """The finite values of the first of these metrics that was logged, over another one."""
-        if names == REWARD:  # a run that was resumed after an upgrade has only the older names from its start
-            first = next((line for line in self.lines if line.keys() & names), {})
-            names = tuple(name for name in names if name in first)
         for name in names:
             points = []
             for line in self.lines:

@@ -226,7 +226,7 @@ CRASHED_TIER = 4  # `Tier.CRASHED`
 # The fields that version 8 moved into `history`. There, "eligible" replaces "sound".
 MOVED_TO_HISTORY = """watched raised halted engine_fault evaluated first_eval last_eval best_eval best_step sound_step
     earlier_best_step sound_eval training_baseline eval_baseline needs_evaluation evaluated_kl evaluated_on_change probe
-    first_probe best_probe sound_probe symptoms task_moments evaluations eval_moments tax_baseline initial_tax_loss"""
+    first_probe best_probe sound_probe symptoms task_moments evaluations eval_moments tax_baseline"""
 
 
 def upgrade_loop_state(stored: Mapping[str, Any]) -> Values:
@@ -239,12 +239,11 @@ def upgrade_loop_state(stored: Mapping[str, Any]) -> Values:
         return state
     if version == 1:
         state["evaluations"] = list(map(_with_tiers, state.get("evaluations", ())))
-        if state.get("tax_baseline") is None:
-            state["initial_tax_loss"] = option_in(state, "first_eval.eval_loss")
     for name in ("training_baseline", "eval_baseline") if version < 6 else ():
         if any(map(is_unspaced, option_in(state, f"{name}.phrases") or ())):
             state[name] = None  # each character counted as a word, so a usual opening would look like a new phrase
     state.pop("unedited", None)
+    state.pop("initial_tax_loss", None)
     if state.get("line"):
         state["line"] = upgrade_metrics(state["line"])
     if version < 7:
@@ -263,6 +262,14 @@ def _with_tiers(evaluation: Mapping[str, Any]) -> Values:
     crashes = [CRASHED_TIER * (i in evaluation["crashed"]) for i in range(count)]
     tiers = dict.fromkeys(values.keys() - {"kl"}, crashes)
     return {"iteration": evaluation["iteration"], "values": values, "tiers": tiers, "scale": [0.0, 1.0]}
+
+
+# --- findings.json
+
+
+def upgrade_finding(stored: Mapping[str, Any], version: int) -> Values:
+    """The rules of version 1 were not checked for safety."""
+    return {**stored, "rule": None} if version == 1 else dict(stored)
 
 
 # --- config.yaml

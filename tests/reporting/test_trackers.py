@@ -85,13 +85,6 @@ def test_runs_of_the_same_name_have_different_wandb_ids(tmp_path, wandb_runs):
     assert len(wandb_runs) == 2
 
 
-def test_a_run_without_a_stored_id_continues_its_latest_wandb_run(tmp_path, wandb_runs):
-    (tmp_path / "wandb" / "run-20260101_120000-zfirst01").mkdir(parents=True)
-    (tmp_path / "wandb" / "run-20260102_120000-second02").mkdir()
-    log_losses(tmp_path, 5, {})
-    assert list(wandb_runs) == ["second02"]
-
-
 def test_wandb_run_id_is_used_and_remembered(tmp_path, wandb_runs, monkeypatch):
     monkeypatch.setenv("WANDB_RUN_ID", "mine")
     log_losses(tmp_path, -1, {})

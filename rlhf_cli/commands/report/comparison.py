@@ -62,23 +62,19 @@ def _group_by_conditions(runs: Sequence[RunRecord]) -> dict[GainConditions, list
 
 
 def _gain_chart(runs: Sequence[RunRecord], conditions: GainConditions, legend: Legend) -> Chart:
-    curves = [
-        Curve(legend.slots[run.name], run.name, "gain", points)
-        for run in runs
-        if (points := _gain_points(run, conditions.measure))
-    ]
+    curves = [Curve(legend.slots[run.name], run.name, "gain", points) for run in runs if (points := _gain_points(run))]
     title = f"Held-out gain in {measure_title(runs[0], conditions.measure)}"
     note = with_scale("bands: 95% intervals", runs)
     return Chart(title, "iteration", "gain over the initial policy", curves, note=note)
 
 
-def _gain_points(run: RunRecord, measure: str) -> list[Point]:
+def _gain_points(run: RunRecord) -> list[Point]:
     """Return the paired gain at each evaluation. Its `error` is half the width of the 95% interval."""
     samples = dict(run.samples)
     points = []
     for step, file in evaluation_files(run.path).items():
         responses = samples[step] if step in samples else read_samples(file, run.path, run.problems)
-        gain = mean_over_seeds([prompt_gains(samples[0], responses, measure)])
+        gain = mean_over_seeds([prompt_gains(responses)])
         if step and gain is not None:
             points.append(Point(step, gain.mean, t_quantile(Z_95, gain.num_values) * (gain.stderr or 0.0)))
     return [Point(0, 0.0), *points] if points else []

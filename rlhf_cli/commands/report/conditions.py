@@ -142,10 +142,9 @@ def selected_measure(run: RunRecord) -> str:
 
 
 def _truncation_penalty(run: RunRecord) -> object:
-    """The treatment of truncated responses, if it counts in a run's gain. Up to 0.6.0, `last` did so too."""
+    """The treatment of truncated responses, if it counts in a run's gain."""
     treatment = str(run.settings.get(f"{run.stage}.missing_eos"))
-    had_floor = treatment.lower() == "last" and "eval_gain" not in run.final_metrics
-    return treatment if ":" in treatment or had_floor else None
+    return treatment if ":" in treatment else None
 
 
 def _total_reward(run: RunRecord) -> list[object]:

@@ -48,7 +48,7 @@ def finding_tables(runs: Sequence[RunRecord]) -> list[tuple[str, list[FindingTab
 
 
 def _analyses(run: RunRecord) -> list[Analysis]:
-    """Those that a finished run has stored. A run in progress, or of an earlier release, is analyzed now."""
+    """Those that a finished run has stored. Any other RL run is analyzed now."""
     stored = read_findings(run.path) if run.status == "complete" else []
     return stored or (analyze_run(run.path) if run.is_rl else [])
 

@@ -202,7 +202,7 @@ def is_undecided(evaluation: Row, policy: str, source: str | None) -> bool:
 def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Iterator[Track]:
     """A track for each source and each later policy of `rlhf evaluate`, with that one step."""
     evaluation = json.loads((run.path / "evaluation.json").read_bytes())
-    if "origins" not in evaluation or not run.sources:  # releases up to 0.4.0 stored no steps
+    if "origins" not in evaluation or not run.sources:  # the steps of its policies are unknown
         return
     baseline, *policies = evaluation["policies"]
     prompts = list(run.responses.offsets[baseline])

@@ -34,7 +34,7 @@ from rlhf_cli.commands.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.commands.report.settings import automatic_values, differences, settings
 from rlhf_cli.commands.report.svg import as_svg
 from rlhf_cli.common.files import write_text
-from rlhf_cli.common.notices import RESULT, WARNING
+from rlhf_cli.common.notices import RESULT, WARNING, stored_notices
 from rlhf_cli.errors import DataError, require_local, visible
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.edits import option_in
@@ -203,4 +203,5 @@ def _verdict(run: RunRecord) -> object:
 
 def describe_notices(run: RunRecord, severity: str) -> list[str]:
     """Describe a run's notices of one severity."""
-    return [f"{run.name}: {notice.details}" for notice in run.notices if notice.kind.severity == severity]
+    notices = stored_notices(run.manifest)
+    return [f"{run.name}: {notice.details}" for notice in notices if notice.kind.severity == severity]

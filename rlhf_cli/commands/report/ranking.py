@@ -17,15 +17,13 @@ from statistics import fmean
 from string import ascii_uppercase
 from typing import NamedTuple
 
-from rlhf_cli.commands.report.conditions import GainConditions, gain_conditions, group_by_seed, selected_measure
+from rlhf_cli.commands.report.conditions import GainConditions, gain_conditions, group_by_seed
 from rlhf_cli.commands.report.reward_names import measure_title
 from rlhf_cli.commands.report.runs import RunRecord, attempt
 from rlhf_cli.commands.report.settings import differing_options
 from rlhf_cli.commands.report.stored_responses import Prompt, Responses
 from rlhf_cli.common.notices import affecting_result, stored_notices
 from rlhf_cli.common.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
-from rlhf_cli.options.schema.stages.info import EVAL_REWARD
-from rlhf_cli.options.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.reporting.plots import as_number
 from rlhf_cli.reporting.tables import Cell, Table, truncated, with_error, with_interval
 from rlhf_cli.store.history import history_of
@@ -188,33 +186,24 @@ def _read_gains(setting: Setting) -> GainConditions | None:
     conditions = None
     for run in setting.runs:
         samples = dict(run.samples)
-        is_scored = samples.get(0) and samples.get(run.delivered) and run.series(*EVAL_REWARD)
+        is_scored = samples.get(0) and samples.get(run.delivered) and "eval_gain" in run.final_metrics
         if run.status != "complete" or not run.has_gains or not is_scored:
             continue
         own = attempt(partial(gain_conditions, run), None, run.path, run.problems, "; it is not ranked")
         conditions = conditions or own
         if own is not None and own == conditions:
-            setting.gains[run.seed] = prompt_gains(samples[0], samples[run.delivered], own.measure)
+            setting.gains[run.seed] = prompt_gains(samples[run.delivered])
     return conditions
 
 
-def prompt_gains(before: Responses, after: Responses, measure: str) -> dict[Prompt, float]:
-    """The gains that a run has stored. Releases up to 0.5.0 stored only the scores."""
-    column = EVAL_COLUMNS.get(measure, measure)
-    gains = {}
-    for prompt, row in after.items():
-        new, old = (as_number(each.get(column)) for each in (row, before.get(prompt, {})))
-        gains[prompt] = as_number(row.get("gain", None if new is None or old is None else new - old))
-    return {prompt: gain for prompt, gain in gains.items() if gain is not None}
+def prompt_gains(responses: Responses) -> dict[Prompt, float]:
+    """The gains that a run has stored."""
+    return {prompt: gain for prompt, row in responses.items() if (gain := as_number(row.get("gain"))) is not None}
 
 
 def _last_gain(run: RunRecord) -> float | None:
-    """The gain of a finished run's last policy. For releases up to 0.6.0, it is the change of the logged mean."""
-    metrics = run.final_metrics
-    if "eval_gain" in metrics or not run.has_one_reward:
-        return metrics.get("eval_gain" if run.earlier_result is None else "last_policy_gain")
-    points = run.series(f"eval_{selected_measure(run)}", *EVAL_REWARD)
-    return points[-1].y - points[0].y if points else None
+    """The gain of a finished run's last policy."""
+    return run.final_metrics.get("eval_gain" if run.earlier_result is None else "last_policy_gain")
 
 
 def paired_lead(first: Setting, second: Setting) -> Mean | None:

@@ -179,7 +179,7 @@ def key_metric(run: RunRecord) -> Cell:
 
 
 def _gain(run: RunRecord) -> Cell:
-    """The gain of the result, or else the newest one, with the source of eval.select_by. Runs log it since 0.7.0."""
+    """The gain of the result, or else the newest one, with the source of eval.select_by."""
     newest = next((line for line in reversed(run.lines) if "eval_reward" in line), {})
     numbers = {name: number for name, value in newest.items() if (number := as_number(value)) is not None}
     gain = gain_cell(run.final_metrics or numbers)

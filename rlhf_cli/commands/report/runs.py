@@ -15,7 +15,7 @@ from typing import Any, Literal, cast
 from rlhf_cli.commands.report.images import row_images
 from rlhf_cli.commands.report.stored_responses import RESPONSES, ResponseIndex, Responses, by_prompt
 from rlhf_cli.common.lines import scan_lines
-from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, Notice, has_collapsed, stored_notices
+from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, has_collapsed, stored_notices
 from rlhf_cli.common.presence import is_dir, is_file
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.kept_images import IMAGES
@@ -29,7 +29,7 @@ from rlhf_cli.options.schema.reward import OWN_MOMENTS
 from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.options.schema.stages.info import Panel
 from rlhf_cli.reporting.analysis.stored import SOURCE_PREFIX, evaluation_files, numbered_files, step_files
-from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
+from rlhf_cli.reporting.plots import Row, RunMetrics, as_number
 from rlhf_cli.reporting.score_tables import (
     SUMMARY,
     benchmark_tables,
@@ -216,24 +216,14 @@ class RunRecord(RunMetrics):
 
     @property
     def selection(self) -> str | None:
-        """Which policy model/ is, and why. Releases up to 0.4.0 stored only the iteration."""
+        """Which policy model/ is, and why."""
         stored = self.manifest.get("selection")
-        if isinstance(stored, dict):
-            return f"model/ is {stored.get('reason')}"
-        return None if self.earlier_result is None else f"model/ is the policy from iteration {self.earlier_result}."
+        return f"model/ is {stored.get('reason')}" if isinstance(stored, dict) else None
 
     @property
     def is_selection_routine(self) -> bool:
-        """Whether model/ is known to be the last policy, without a caveat. Releases up to 0.6.0 did not store this."""
+        """Whether model/ is known to be the last policy, without a caveat."""
         return bool(option_in(self.manifest, "selection.routine"))
-
-    @property
-    def notices(self) -> list[Notice]:
-        """Also those that older releases stored elsewhere."""
-        notices = stored_notices(self.manifest)
-        codes = {notice.name for notice in notices}
-        # Before 0.4.0, only metrics.jsonl had the alarms.
-        return notices + [Notice(each.name, int(each.step), "") for each in alarms([self]) if each.name not in codes]
 
     def last(self, *names: str) -> float | None:
         """That of the model which a finished run has made, and which need not be the last one; else the newest."""

@@ -84,7 +84,7 @@ def settings(stage: str, runs: Sequence[RunRecord]) -> Table:
 
 
 def automatic_values(run: RunRecord) -> Table | None:
-    """Return the block of automatic values that the run has printed; None for a run of an earlier release."""
+    """Return the block of automatic values that the run has printed; None without one."""
     lines = block.visible(block.from_json(run.manifest.get("automatic")))
     rows: list[list[Cell]] = [[block.as_arguments(values) or name, reason] for name, (values, reason) in lines.items()]
     return Table(f"Automatic values of {run.name}", ["options", "reason"], rows, words=2) if rows else None

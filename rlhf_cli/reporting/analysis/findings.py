@@ -31,6 +31,7 @@ from rlhf_cli.reporting.analysis.regression import Effect, numbered
 from rlhf_cli.reporting.analysis.stored import StoredResponse, evaluation_files, training_files
 from rlhf_cli.reporting.analysis.traits import LENGTH, Kind, Trait, Unit
 from rlhf_cli.store.run_files import read_run_config
+from rlhf_cli.store.upgrade import upgrade_finding
 
 FINDINGS = "findings.json"
 VERSION = 2
@@ -128,11 +129,11 @@ def read_findings(run_dir: Path) -> list[Analysis]:
     if not is_file(path):
         return []
     stored = json.loads(path.read_bytes())
-    dropped = {"rule": None} if stored["version"] < 2 else {}  # these rules were not checked for safety
     analyses = []
     for entry in stored["analyses"]:
-        lists = {key: [Finding(**finding | dropped) for finding in entry[key]] for key in ("favored", "changed")}
-        analyses.append(Analysis(**entry | lists))
+        for key in ("favored", "changed"):
+            entry[key] = [Finding(**upgrade_finding(finding, stored["version"])) for finding in entry[key]]
+        analyses.append(Analysis(**entry))
     return analyses
 
 

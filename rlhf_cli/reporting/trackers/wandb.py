@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.common.files import write_text
-from rlhf_cli.common.presence import entries, is_file
+from rlhf_cli.common.presence import is_file
 from rlhf_cli.reporting.trackers.delivery import Point
 
 ID_FILE = "wandb_id.txt"  # in a run directory
@@ -43,10 +43,6 @@ def _run_id(run_dir: Path) -> str:
     run_id = os.environ.get("WANDB_RUN_ID", "")
     if not run_id and is_file(path):
         run_id = path.read_text(encoding="utf-8").strip()
-    elif not run_id:
-        # Earlier releases stored no id, but W&B names its directories run-DATE_TIME-ID.
-        earlier = entries(run_dir, "wandb/run-*-*")
-        run_id = earlier[-1].name.split("-", 2)[2] if earlier else ""
     run_id = run_id or secrets.token_hex(6)
     write_text(path, f"{run_id}\n")
     return run_id

@@ -37,7 +37,6 @@ def forget_regraded_scores(state: RlState, checkpoint: Path | None, config: RlCo
         for name in ("eval_kl_per_token", "eval_divergence"):
             state.history.first_eval.pop(name, None)
         state.history.last_eval = {}
-        state.history.initial_tax_loss = None
     if not causes:
         return
     step = state.num_scored_steps

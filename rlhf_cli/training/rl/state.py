@@ -36,7 +36,6 @@ class History:
         evaluations: The results by prompt of every evaluation.
         eval_moments: The statistics of running normalization in the first evaluation.
         tax_baseline: See training/supervised/tax.py.
-        initial_tax_loss: Stands in for it if only the mean loss of the initial policy is known.
     """
 
     watched: list[dict[str, float]] = field(default_factory=list)
@@ -65,7 +64,6 @@ class History:
     evaluations: list[Evaluation] = field(default_factory=list)
     eval_moments: dict[str, Any] | None = None
     tax_baseline: dict[str, Any] | None = None
-    initial_tax_loss: float | None = None
 
 
 @dataclass

@@ -32,7 +32,7 @@ class HasTaxBaseline(Protocol):
 
     Attributes:
         tax_baseline: The measurement before training: `loss_sums` by row, and the `digest` of the tokens. It is None
-            until then, and if the run has stored only the mean.
+            until then.
     """
 
     tax_baseline: dict[str, Any] | None

@@ -42,12 +42,14 @@ def trained(place, gains, delivered=4, more=None, logged=None, text="", **option
     lines = [
         {"step": step, "eval_reward": step + 1.0, "eval_reward_stderr": 0.5} | (logged or {}) for step in (0, 2, 4)
     ]
-    manifest = {"metrics": {"iterations": 4, "best_iteration": delivered}} | (more or {})
+    metrics = {"iterations": 4, "best_iteration": delivered, "eval_reward_before": 1.0, "eval_gain": sum(gains) / 4}
+    manifest = {"metrics": metrics} | (more or {})
     run = make_run(place, "ppo", lines, manifest=manifest, **options)
     (run / "model").mkdir()
     for step, added in ({2: [-1] * 4, 4: [-1] * 4} | {delivered: gains, 0: [0] * 4}).items():
         rows = [
             {"prompt": f"p{i}{text}", "response": f"{i} after {step}{text}" if i else "same", "score": BEFORE[i] + gain}
+            | {"gain": gain}
             for i, gain in enumerate(added)
         ]
         write_rows(run / "samples" / f"eval_{step:08d}.jsonl", rows[::-1] if step == 0 else rows)

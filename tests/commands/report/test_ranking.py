@@ -31,11 +31,13 @@ def trained(root, lr, gains, seed=0, delivered=4, collapsed=False, columns=lambd
         "metrics": {"iterations": 4, "best_iteration": delivered, "eval_kl": delivered / 2, "eval_ended": 0.75},
         "selection": {"iteration": delivered, "reason": "r", "measure": "reward", "collapsed": collapsed},
     }
+    manifest["metrics"] |= {"eval_reward_before": 0.0, "eval_gain": 1.0, "last_policy_gain": 1.0}
     options |= {"optim": {"lr": lr}, "train": {"seed": seed}}
     run = make_run(root / f"optim.lr={lr}_train.seed={seed}", "ppo", lines, manifest=manifest | (more or {}), **options)
     for step, added in ({4: [-50] * 4} | {delivered: gains, 0: [0] * 4}).items():
         rows = [
             {"prompt": f"p{i}", "response": "r", "score": None if gain is None else BEFORE[i] + seed + gain}
+            | {"gain": gain}
             | columns(step, i)
             for i, gain in enumerate(added)
         ]
@@ -132,7 +134,7 @@ def test_the_measure_is_the_one_that_the_runs_selected_by(tmp_path):
             tmp_path,
             lr,
             [weight] * 4,
-            columns=lambda step, i, gold=gold: {"reward/gold": gold[i] if step else 0},
+            columns=lambda step, i, gold=gold: dict.fromkeys(["reward/gold", "gain"], gold[i] if step else 0),
             more={"selection": {"measure": "reward/gold", "collapsed": False}},
             reward={"sources": sources},
             eval={"select_by": "gold"},
@@ -150,9 +152,10 @@ def test_values_that_a_run_measured_do_not_split_a_setting(tmp_path):
     assert sorted(row[:2] for row in ranked(tmp_path).table.rows) == [["optim.lr=0.1", "2"], ["optim.lr=0.2", "1"]]
 
 
-def test_the_gains_that_a_run_has_stored_replace_the_differences_of_its_scores(tmp_path):
+def test_only_the_gains_that_a_run_has_stored_are_ranked(tmp_path):
+    trained(tmp_path, 0.2, LARGE, more={"metrics": {"iterations": 4}})
     trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"gain": [1, 2, None, 6][i]})
-    assert gains(ranked(tmp_path)).popitem()[1] == 3
+    assert gains(ranked(tmp_path)) == {"optim.lr=0.1": 3, "optim.lr=0.2": None}
 
 
 def test_corrupt_files_neither_raise_nor_change_a_gain(tmp_path):

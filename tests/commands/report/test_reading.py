@@ -26,12 +26,13 @@ def driver():
 
 def trained(place, **options):
     lines = [{"step": step, "eval_reward": step, "eval_kl": step, "objective/kl": step} for step in (0, 4)]
-    run = make_run(place, "ppo", lines, manifest={"metrics": {"iterations": 4}}, **options)
+    metrics = {"iterations": 4, "eval_reward_before": 0.0, "eval_gain": sum(GAINS) / 4}
+    run = make_run(place, "ppo", lines, manifest={"metrics": metrics}, **options)
     (run / "model").mkdir()
     for step, scores in ((0, [0.0] * 4), (4, GAINS)):
         rows = [
             {"prompt": f"{PROMPT} {i}", "response": f"<think>{REASONING}</think>\n  Answer of step {step}."}
-            | {"score": score, "reward/model": score}
+            | {"score": score, "gain": score, "reward/model": score}
             for i, score in enumerate(scores)
         ]
         write_rows(run / "samples" / f"eval_{step:08d}.jsonl", rows)

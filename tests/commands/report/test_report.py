@@ -274,8 +274,9 @@ def test_the_same_prompts_side_by_side(tmp_path: Path) -> None:
 
 
 def test_notes_beside_the_tables(tmp_path: Path) -> None:
-    lines = [{"step": s, "alarm/kl_budget": float(s >= 3), "objective/kl": 1.0} for s in (1, 2, 3, 4)]
-    ppo = make_run(tmp_path / "a", "ppo", lines, manifest={"status": "failed"})
+    lines = [{"step": s, "objective/kl": 1.0} for s in (1, 2, 3, 4)]
+    alarm = {"name": "kl_budget", "step": 3, "message": ""}
+    ppo = make_run(tmp_path / "a", "ppo", lines, manifest={"status": "failed", "alarms": [alarm]})
     write_record(ppo, FailureReport(1.0, 3, "host", "crash", "no <room>", "", 1))
     leaked = {"schema_version": 2, "eval_rows_seen": [{"run_dir": "/sft", "rows": 7}]}
     rm = make_run(tmp_path / "rm", "rm", [], manifest=leaked)

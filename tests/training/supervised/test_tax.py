@@ -22,7 +22,7 @@ from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.supervised import dry_run
 from rlhf_cli.training.rl.evaluation.outcome import Outcome, final_metrics
-from rlhf_cli.training.rl.state import History, RlState
+from rlhf_cli.training.rl.state import RlState
 from rlhf_cli.training.supervised.loop import Loop
 from rlhf_cli.training.supervised.tax import TaxMeter, paired_tax, within_training_memory
 from rlhf_cli.training.supervised.text import TextReader
@@ -163,15 +163,6 @@ def test_other_text_is_not_compared_with_the_baseline(tmp_path):
     state.history.last_eval, (warning,) = measure(token_rows([0, 1], [0, 3], digests=[1, 3]), state, tmp_path)
     assert "eval.tax_path" in warning
     assert "alignment_tax" not in final_metrics(None, state, Outcome(1))
-
-
-def test_a_run_of_an_earlier_release_has_a_tax_without_an_error(tmp_path):
-    state = RlState("", iteration=2, history=History(initial_tax_loss=1.0))
-    metrics, _ = measure(token_rows([0, 1], [0, 2], digests=[1, 2]), state, tmp_path)
-    state.history.last_eval = metrics | {"eval_loss": metrics["eval_tax_loss"]}
-    final = final_metrics(None, state, Outcome(2))
-    assert final["alignment_tax"] == 0.5
-    assert "alignment_tax_stderr" not in final
 
 
 @pytest.mark.parametrize(("longest_trained", "size"), [(500, 8), (25, 2), (5, 1)])

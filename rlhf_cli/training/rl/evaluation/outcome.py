@@ -187,8 +187,6 @@ def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) 
         metrics = dict(history.best_eval if outcome.iteration == history.best_step else history.eligible_eval)
     if outcome.is_kept or (plan is not None and plan.names_iteration and history.best_step is not None):
         metrics["best_iteration"] = float(outcome.iteration)
-    if "eval_loss" in metrics and history.initial_tax_loss is not None:
-        metrics["alignment_tax"] = metrics["eval_loss"] - history.initial_tax_loss
     for name in COMPARED_WITH_START:
         if name in metrics and name in history.first_eval and (name != "eval_kl" or history.first_eval[name]):
             metrics[f"{name}_before"] = history.first_eval[name]
