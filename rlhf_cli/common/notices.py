@@ -342,7 +342,7 @@ def stored_notices(manifest: Mapping[str, Any]) -> list[Notice]:
 def has_collapsed(manifest: Mapping[str, Any]) -> bool:
     """Whether a run has diverged, or ended with a collapsed policy. Its result may be an earlier, sound one.
 
-    A finished RL run stores its own decision. In one of an earlier release, any alarm of a collapse counts.
+    A finished run that has chosen its policy stores that decision. In any other, each alarm of a collapse counts.
     """
     selection = manifest.get("selection")
     if isinstance(selection, dict) and "collapsed" in selection:

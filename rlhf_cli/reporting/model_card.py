@@ -204,7 +204,7 @@ def _settings(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
 def _ptx_sources(run_dir: Path, settings: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     if not settings.get("ppo.ptx.coef"):
         return []
-    with suppress(OSError, LookupError, ValueError):  # early releases have no data.json
+    with suppress(OSError, LookupError, ValueError):  # data.json may be missing
         return list(read_settings(run_dir / "data.json")["datasets"]["ptx"]["sources"])
     paths = settings["ppo.ptx.data.path"]
     return [{"path": path} for path in ([paths] if isinstance(paths, str) else paths)]
@@ -305,7 +305,7 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
         # A continued adapter keeps its own rank and alpha, whatever the options say.
         is_branch = bool(settings.get("ppo.continue_from"))
         has_new_adapter = settings.get("lora.enabled") and stage.start_adapter is None and not is_branch
-        # Early releases stored shared options that their stage did not read.
+        # A stored config may have options that its stage does not read.
         names = [name for name in SETTINGS.split() if name in stage.info.options]
         if settings.get("train.max_steps") is not None:
             names = [name for name in names if name != "train.epochs"]

@@ -250,7 +250,7 @@ def as_entry(run_dir: Path, records: Mapping[str, RecordedInput], names: Mapping
 
 
 def recorded_inputs(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, RecordedInput]:
-    """The inputs in a manifest, by option; {} for releases up to 0.4.0. Raises ModelError if they are corrupt."""
+    """The inputs in a manifest, by option; {} if it has none. Raises ModelError if they are corrupt."""
     records = {}
     try:
         for entry in (manifest.get("made_from") or {}).get("inputs", []):

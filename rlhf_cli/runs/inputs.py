@@ -1,4 +1,4 @@
-"""The inputs of a stored run of any release in one form, which tells where each is and whether it has changed."""
+"""The inputs of a stored run: where each is, and whether it has changed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Any, Literal, NamedTuple
 from rlhf_cli.common.files import Stamps
 from rlhf_cli.options.schema import split_function
 from rlhf_cli.options.schema.options import FromEnv
-from rlhf_cli.runs import old_inputs
 from rlhf_cli.runs.input_files import Input, current_stamps, differs, files_of
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.locate import find_input
@@ -112,34 +111,6 @@ class StoredInput:
         return is_same_format and is_same_part and not (has_images and files_of(before))
 
 
-@dataclass(frozen=True)
-class EarlyInput(StoredInput):
-    """An input of a release up to 0.4.0, which stored paths as they were typed, and no `files`."""
-
-    typed_run_dir: str
-
-    @cached_property
-    def located(self) -> Input | None:
-        path = os.path.expanduser(self.recorded.path)
-        if self.recorded.kind == "base":
-            return None
-        if os.path.isabs(path):
-            return self.recorded._replace(path=str(find_input(self.run_dir, self.manifest, path, Path.exists)))
-        if os.path.isabs(self.typed_run_dir):  # the working directory is unknown
-            return None
-        place = self.run_dir.resolve() / os.path.relpath(path, self.typed_run_dir)
-        return self.recorded._replace(path=os.path.normpath(place))
-
-    def state_of(self, now: Input) -> State:
-        if old_inputs.has_changed(self.run_dir, self.manifest, self.recorded.path, now):
-            return "changed"
-        was_local = any(entry.get("run_dir") for entry in self.manifest.get("parents", []))  # or else a Hub id
-        return "missing" if was_local and not files_of(now) else "same"
-
-    def may_differ(self, now: Input, state: State) -> bool:
-        return old_inputs.has_other_files(self.manifest, self.recorded.path, now)
-
-
 def set_path(config: dict[str, Any], named: Input) -> None:
     """Put an input's path into a nested config, unless its option is unset, as for a function named by its module."""
     *sections, name = (int(key) if key.isdecimal() else key for key in re.findall(r"\w+", named.option))
@@ -169,7 +140,7 @@ def _is_being_replaced(manifest: Mapping[str, Any], named: Input) -> bool:
 
 
 def _is_other_version(manifest: Mapping[str, Any], named: Input, parent: Mapping[str, Any]) -> bool:
-    """Return whether `parent` is not the run that made an input. Up to release 0.6.0, only the times can tell."""
+    """Return whether `parent` is not the run that made an input. If none is recorded, the times decide."""
     if started := (manifest.get("input_runs") or {}).get(named.option):
         return bool(parent.get("started") != started)
     return str(parent.get("restored") or parent.get("started") or "") > str(manifest.get("started"))

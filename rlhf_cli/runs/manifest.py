@@ -29,6 +29,7 @@ from rlhf_cli.runs.input_files import (
     record_inputs,
     recorded_inputs,
 )
+from rlhf_cli.runs.upgrade import with_all_code
 from rlhf_cli.runs.variables import variable_digests
 from rlhf_cli.store.artifacts import Artifact, find
 from rlhf_cli.store.bases import mark_base
@@ -126,7 +127,7 @@ def accept_code_edits(
     """
     if not is_resumed and "train" not in config:
         return []
-    edits = _edited_code(old, recorded_inputs(run_dir, old), records)
+    edits = _edited_code(with_all_code(run_dir, old, records), records)
     if not edits:
         return []
     if not is_resumed:  # as after a restart for lack of memory
@@ -186,9 +187,7 @@ def notice_handler(run_dir: Path, show: Callable[[str], None]) -> Handler:
     return handler
 
 
-def _edited_code(
-    old: Manifest, earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]
-) -> list[dict[str, Any]]:
+def _edited_code(earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]) -> list[dict[str, Any]]:
     """Entries of `code_changes` for the Python files that differ from those of the last start."""
     edits = []
     others = []  # modules that have appeared or vanished, which the edit of an importing file explains
@@ -200,14 +199,11 @@ def _edited_code(
         edit = {"option": option, "path": str(path), "time": utc_now(), "step": None}
         if IMPORTED in option and (option in earlier) != (option in now):
             others.append(edit | {"before": None, "after": None, "after" if option in now else "before": digest})
-            continue
-        if option in earlier:
-            before = [stamp["digest"] for stamp in earlier[option].files.values()]
-        else:  # releases up to 0.4.0; the project may have moved since
-            before = [stored for name, stored in (old.get("inputs") or {}).items() if Path(name).name == path.name]
-        if before and digest not in before:
-            edits.append(edit | {"before": before[0], "after": digest})
-    return edits or (others if old.get("records_imports") else [])  # releases up to 0.5.0 recorded no modules
+        elif option in earlier:
+            (before,) = (stamp["digest"] for stamp in earlier[option].files.values())
+            if before != digest:
+                edits.append(edit | {"before": before, "after": digest})
+    return edits or others
 
 
 def _as_first_read(earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]) -> dict[str, RecordedInput]:

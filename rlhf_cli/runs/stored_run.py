@@ -17,8 +17,9 @@ from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.edits import contains
 from rlhf_cli.options.schema.options import REFERENCE, FromEnv, filled
 from rlhf_cli.options.schema.unread import reset_unread
-from rlhf_cli.runs.input_files import Input, files_of, named_inputs, recorded_inputs
-from rlhf_cli.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
+from rlhf_cli.runs.input_files import Input, files_of, named_inputs
+from rlhf_cli.runs.inputs import ComparedInput, StoredInput, Upcoming, set_path
+from rlhf_cli.runs.upgrade import stored_inputs
 from rlhf_cli.runs.variables import strings, value_digest
 from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts, is_run
 from rlhf_cli.store.live import LiveState, live_state
@@ -152,12 +153,7 @@ class StoredRun:
     @cached_property
     def inputs(self) -> dict[str, StoredInput]:
         """Its local inputs by option. Raises ModelError or ConfigError if their record is corrupt."""
-        if "made_from" in self.manifest or not self.has_config:
-            records = recorded_inputs(self.path, self.manifest)
-            return {option: StoredInput(self.path, self.manifest, *record) for option, record in records.items()}
-        run_dir = self.config["run_dir"] or "/"
-        named = named_inputs(self.config)
-        return {entry.option: EarlyInput(self.path, self.manifest, entry, {}, run_dir) for entry in named}
+        return stored_inputs(self.path, self.manifest, lambda: self.config if self.has_config else None)
 
     def input_states(self, options: tuple[str, ...] = ("",), upcoming: Upcoming | None = None) -> list[ComparedInput]:
         """Compare the inputs with what is in their places now. `options` are prefixes of those that are wanted."""
@@ -205,7 +201,7 @@ class StoredRun:
             paths += [stored.recorded.path for stored in self.inputs.values()]
             digests += [stamp["digest"] for stored in self.inputs.values() for stamp in stored.files.values()]
             sizes += [stamp.get("size") for stored in self.inputs.values() for stamp in stored.files.values()]
-        # Releases up to 0.4.0 have these entries alone, and only they resolve links.
+        # Only these entries resolve links.
         paths += [*(self.manifest.get("inputs") or {}), self.manifest.get("base_model")]
         paths += [parent.get("run_dir") for parent in self.manifest.get("parents", [])]
         return Reader(self.path, {Path(path) for path in paths if path}, set(digests), set(sizes))

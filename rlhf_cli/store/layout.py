@@ -52,7 +52,7 @@ def is_run(path: Path) -> bool:
         return True
     if {"command", "recipe", "groups"} <= read_object(path / "choices.json").keys():
         return True
-    # A start writes its pid into the lock, then config.yaml, and only then choices.json, which 0.1.0 and 0.2.0 lack.
+    # A start writes its pid into the lock, then config.yaml, and only then choices.json.
     try:
         has_corrupt_manifest = not manifest and is_file(path / MANIFEST)
         if not (has_corrupt_manifest or (path / ".lock").read_bytes().isdigit()):

@@ -8,12 +8,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.common.files import digest_tree, read_yaml
+from rlhf_cli.common.files import digest_tree
 from rlhf_cli.common.presence import entries
-from rlhf_cli.errors import DataError, ModelError
+from rlhf_cli.errors import ModelError
 from rlhf_cli.store.layout import LAST_MODEL, MANIFEST, is_checkpoint, is_run
 from rlhf_cli.store.manifest import describe_failure, has_result, missing_result, read_manifest
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.upgrade import origins
 from rlhf_cli.store.versions import current_place, is_set_aside, set_aside_versions
 
 
@@ -97,7 +98,7 @@ def find_input(
         here = current_place(here.parents[1]).joinpath(*here.parts[-2:])
     here = current_place(here)
     found = []
-    for origin in _origins(here, manifest, Path(recorded)):
+    for origin in origins(here, manifest, Path(recorded)):
         place = Path(os.path.normpath(here / os.path.relpath(recorded, origin)))
         if origin != here and exists(place):
             if is_run(origin):
@@ -112,18 +113,6 @@ def _was_moved_aside(place: Path, manifest: Mapping[str, Any]) -> bool:
     """Return whether `place` is a checkpoint that got its manifest before its run was set aside."""
     origin = Path((manifest.get("made_from") or {}).get("run_dir", ""))
     return is_checkpoint(place) and is_set_aside(place.parent.parent) and not is_set_aside(origin.parent.parent)
-
-
-def _origins(run_dir: Path, manifest: Mapping[str, Any], recorded: Path) -> list[Path]:
-    """Where a run may have been when it recorded a path. Releases up to 0.4.0 stored only the run_dir as typed."""
-    with suppress(LookupError, TypeError):
-        return [Path(manifest["made_from"]["run_dir"])]
-    with suppress(DataError, LookupError, TypeError):
-        typed = Path(read_yaml(run_dir / "config.yaml")["run_dir"])
-        typed = typed.joinpath(*run_dir.parts[-2:]) if is_checkpoint(run_dir) else typed
-        origins = list(dict.fromkeys(folder / typed for folder in reversed(recorded.parents)))
-        return [run_dir] if run_dir in origins else origins
-    return []
 
 
 def find_parent(run_dir: Path, manifest: Mapping[str, Any], entry: Mapping[str, Any]) -> Path:

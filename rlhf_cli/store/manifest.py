@@ -18,7 +18,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.store.layout import MANIFEST, model_files
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.status import ENDED, check_change
-from rlhf_cli.store.upgrade import upgrade_manifest
+from rlhf_cli.store.upgrade import listed_weights, upgrade_manifest
 
 MANIFEST_TYPES = {
     "base_model": str,
@@ -121,10 +121,7 @@ def missing_result(run_dir: Path, manifest: Mapping[str, Any]) -> Path | None:
     path: Path = run_dir / output.get("path", "")
     if not (presence.is_file(path) or any(presence.entries(path, "*"))):
         return path
-    weights = [name for name in manifest.get("output_files") or {} if name.endswith(".safetensors")]
-    # Early releases did not list their weights. A dry run's stand-in has neither weights nor a time.
-    if not weights and output.get("format") in ("hf", "peft") and manifest.get("finished"):
-        weights = ["*.safetensors"]
+    weights = listed_weights(manifest)
     lost = next((path / name for name in weights if not any(map(presence.is_file, presence.entries(path, name)))), None)
     return lost if lost and not _has_all_shards(path) else None
 

@@ -46,9 +46,9 @@ class Manifest(TypedDict, total=False):
     base_digest: str | None
     parents: list[dict[str, Any]]
     inputs: dict[str, str]  # digests by path
-    made_from: dict[str, Any]  # see runs/input_files.py; absent up to release 0.4.0
+    made_from: dict[str, Any]  # see runs/input_files.py
     input_runs: dict[str, str]  # by option: `started` of the run that made the input
-    records_imports: bool
+    records_imports: bool  # see runs/upgrade.py
     commits: dict[str, Any]
     data: list[dict[str, Any]]
     data_changes: list[dict[str, Any]]
@@ -62,8 +62,8 @@ class Manifest(TypedDict, total=False):
     trained_on: str | None  # of a reward model; see data/trained_format.py
     lengths: dict[str, Any]  # the upper limits; see options/automatic/resolver.py for these four
     derived: dict[str, Any]  # the other automatic values that a resumed run keeps
-    automatic: list[dict[str, Any]]  # the lines that the run shows; absent up to release 0.6.0
-    measurements: dict[str, Any]  # the facts that the rules have read; absent up to release 0.7.0
+    automatic: list[dict[str, Any]]  # the lines that the run shows
+    measurements: dict[str, Any]  # the facts that the rules have read
     memory_plan: dict[str, Any]
     compiled: bool
     labels: list[str] | None

@@ -1,4 +1,4 @@
-"""Turn what any release has stored into today's form. No other module asks which release made a run.
+"""Turn what any release has stored into today's form. Only `runs/upgrade.py` also knows about releases.
 
 Readers apply these functions in memory, and only a resume writes their results (`runs/directory.py`). A step records
 facts, in the form in which a new run stores them. Steps that depend on the release apply only to a manifest of an
@@ -26,7 +26,7 @@ from rlhf_cli.options.schema.options import AUTO, item_class, known_keys
 from rlhf_cli.options.schema.removed import REMOVED_OPTIONS, without_options
 from rlhf_cli.options.schema.reward import ANY_CONTEXT
 from rlhf_cli.options.schema.source_types import type_of
-from rlhf_cli.store.layout import CHECKPOINTS, DATA_RECORD, LOOP_STATE, METRICS, RUN_CONFIG
+from rlhf_cli.store.layout import CHECKPOINTS, DATA_RECORD, LOOP_STATE, METRICS, RUN_CONFIG, is_checkpoint
 
 Values = dict[str, Any]
 
@@ -166,6 +166,25 @@ def _unrecorded_values(run_dir: Path) -> Values:
         rates = {"optim.lr": option_in(state, "loop.lr"), "ppo.critic_lr": option_in(state, "loop.critic_lr")}
         values |= {option: rate for option, rate in rates.items() if rate}
     return values
+
+
+def origins(run_dir: Path, manifest: Mapping[str, Any], recorded: Path) -> list[Path]:
+    """Where a run may have been when it recorded a path. Releases up to 0.4.0 stored only the run_dir as typed."""
+    with suppress(LookupError, TypeError):
+        return [Path(manifest["made_from"]["run_dir"])]
+    with suppress(LookupError, TypeError):
+        typed = Path(_stored_config(run_dir)["run_dir"])
+        typed = typed.joinpath(*run_dir.parts[-2:]) if is_checkpoint(run_dir) else typed
+        found = list(dict.fromkeys(folder / typed for folder in reversed(recorded.parents)))
+        return [run_dir] if run_dir in found else found
+    return []
+
+
+def listed_weights(manifest: Mapping[str, Any]) -> list[str]:
+    """Return the weight files of a run's result, or a pattern if its release did not list them."""
+    weights = [name for name in manifest.get("output_files") or {} if name.endswith(".safetensors")]
+    is_model = option_in(manifest, "output.format") in ("hf", "peft")
+    return weights or (["*.safetensors"] if is_model and manifest.get("finished") else [])  # a stand-in has no time
 
 
 # --- entries that only a resume needs

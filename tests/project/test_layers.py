@@ -77,12 +77,26 @@ def test_imports_go_down_only() -> None:
     assert not wrong
 
 
+MIGRATION = {PACKAGE / "store/upgrade.py", PACKAGE / "runs/upgrade.py"}
+
+
+def test_only_the_migration_names_an_earlier_release():
+    """An annotation also recovers the results of its stored judgements."""
+    numbers = "|".join(map(re.escape, RELEASES))
+    pattern = re.compile(
+        rf"(?<![\d.])({numbers})(?!\.?\d)|release 0\.\d|(early|earlier|older)[ _]release", re.IGNORECASE
+    )
+    found = {path for path in PACKAGE.rglob("*.py") if pattern.search(path.read_text(encoding="utf-8"))}
+    allowed = {PACKAGE / "__init__.py", PACKAGE / "stages/annotate/items.py", PACKAGE / "store/judgements.py"}
+    assert found - allowed == MIGRATION
+
+
 def test_only_the_migration_asks_which_release_made_a_run():
     """The manifest's writer copies `started_by`, and the report shows `versions`."""
     allowed = {"__init__.py": {__version__}, "runs/manifest.py": {"started_by"}, "store/manifest.py": {"started_by"}}
     names = {"started_by", "versions.rlhf-cli", __version__, *RELEASES}
     found = {}
-    for path in set(PACKAGE.rglob("*.py")) - {PACKAGE / "store/upgrade.py"}:
+    for path in set(PACKAGE.rglob("*.py")) - MIGRATION:
         nodes = ast.walk(ast.parse(path.read_bytes()))
         if used := {node.value for node in nodes if isinstance(node, ast.Constant)} & names:
             found[str(path.relative_to(PACKAGE))] = used

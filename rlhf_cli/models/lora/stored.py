@@ -129,7 +129,7 @@ def without_duplicates[T](base: PreTrainedModel, tensors: Mapping[str, T]) -> di
         text_only = NESTED_DECODER.sub(PREFIX + TEXT_DECODER, name)
         if name.startswith(NESTED_LM):
             text_only = PREFIX + name.removeprefix(NESTED_LM)
-            unwanted.add(PREFIX + TEXT_DECODER + name.removeprefix(NESTED_LM))  # release 0.3's, which fits no class
+            unwanted.add(PREFIX + TEXT_DECODER + name.removeprefix(NESTED_LM))  # a stored name that fits no class
         if text_only != name and text_only in tensors:
             unwanted.add(text_only if is_wrapper(base) else name)
     return {name: tensor for name, tensor in tensors.items() if name not in unwanted}

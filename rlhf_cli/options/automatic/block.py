@@ -96,7 +96,7 @@ def to_json(lines: Lines) -> list[dict[str, Any]]:
 
 
 def from_json(stored: Any) -> Lines:
-    """Read stored lines. Releases up to 0.6.0 have none, and no run depends on a damaged one."""
+    """Read stored lines. No run depends on a missing or damaged one."""
     try:
         return {line["rule"]: ChosenValues(dict(line["values"]), str(line["reason"])) for line in stored}
     except TypeError, KeyError, ValueError:

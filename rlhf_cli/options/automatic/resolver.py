@@ -209,7 +209,7 @@ class Resolver:
         if rule.options and not unset:
             return None
         choice = self.record.choice_of(rule, unset) or self._inherit(rule, unset)
-        if choice is None or not choice.values.keys() >= set(unset):  # earlier releases stored only some options
+        if choice is None or not choice.values.keys() >= set(unset):  # the record may lack some options
             new = rule.choose(Inputs(rule, self.config, self._facts, self._is_unset, pending))
             choice = choice._replace(values=new.values | choice.values) if choice and new else choice or new
         if choice is None or not rule.options:

@@ -57,7 +57,7 @@ def rollout_files(run_dir: Path) -> dict[int, Path]:
 def training_files(run_dir: Path) -> dict[int, Path]:
     """The file of each iteration whose responses are stored, in order, by its `step` in metrics.jsonl.
 
-    An iteration without a file in rollouts/, as in the runs of releases before 0.5.0, may have one in samples/.
+    An iteration without a file in rollouts/ may have one in samples/.
     """
     samples = run_dir / "samples"
     # These files are numbered by the iterations before theirs.

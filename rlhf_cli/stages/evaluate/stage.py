@@ -341,7 +341,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
         record_scores(config, candidate, scored["by_source"], candidates[0])
     apply_floor([candidate.evaluation for candidate in candidates if candidate.evaluation])
     totals = torch.cat([candidate.scores.total for candidate in candidates if candidate.scores])
-    if count := int(totals.isnan().sum()):  # also among scores that an earlier release has stored
+    if count := int(totals.isnan().sum()):  # also among stored scores
         notify("unscored", f"{count} of {len(totals)} responses are unscored", subject="responses")
 
 

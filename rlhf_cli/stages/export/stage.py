@@ -262,7 +262,6 @@ def _reusable_record(
         record = json.loads((run_dir / EXPORT_RECORD).read_text(encoding="utf-8"))
         is_current = record["sources"] == sources and record["weights"] == _weight_digests(output, record["files"])
         is_checked = record["checks"] and record["max_kl"] == settings.max_kl
-        # Releases up to 0.4.0 recorded no mode and wrote no projector.
         has_same_mode = (record.get("projector_mode") or "never") == (projector_mode or "never")
         if is_current and has_same_mode and (is_checked or not will_be_checked(settings)):
             return record

@@ -75,7 +75,7 @@ def probe_model(
 
 def with_probes(report: dict[str, Any], results: dict[str, ProbeResult], is_augmented: bool = False) -> dict[str, Any]:
     """Return an evaluation's report with a table of the probes, and with their results in its verdict."""
-    if not results or "verdict" not in report["reward"]:  # an earlier release made the evaluation
+    if not results or "verdict" not in report["reward"]:  # a stored evaluation may have none
         return report
     rows, sentence = describe_probes(results)
     verdict = report["reward"]["verdict"]
