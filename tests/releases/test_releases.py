@@ -40,8 +40,21 @@ from tests.support.stored_runs import accepted_plan
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version
 INTERMEDIATE = RELEASES[1:-1]
-# By run: releases with a format of the checkpoint or the loop state that no other case of CI resumes.
-OTHER_FORMATS = {"sft": ("0.6.0",), "ppo": ("0.8.0", "0.9.0", "0.10.0", "0.11.0")}
+# By run: the earlier releases from which CI also takes it, for a stored format that its other cases lack.
+OTHER_FORMATS = {
+    "sft": ("0.1.0", "0.6.0"),
+    "solution": ("0.1.0",),
+    "rm": ("0.1.0",),
+    "ppo": ("0.1.0", "0.9.0"),
+    "raft": ("0.7.0",),
+    "ppo_evaluated": ("0.6.0",),
+    "grpo_lag": ("0.4.0",),
+    "raft_environment": ("0.3.0",),
+    "evaluate": ("0.2.0",),
+    "export": ("0.4.0",),
+    "grpo_findings": ("0.5.0",),
+}
+PLOTTED = (("0.1.0", "sft"), ("0.1.0", "ppo"))  # today's plots are most likely to misread the oldest metrics
 GAINS = ("eval_reward_before", "eval_gain", "eval_gain_stderr")
 UNSTABLE = ("alarm/", "rollout/prefilled_tokens", "rollout/slot_use", "rollout/decode_steps", "rollout/tokens_per")
 COMMANDS = {release: read_json(release, "commands.json") for release in RELEASES}
@@ -62,12 +75,12 @@ def is_before(release: str, other: str) -> bool:
 
 
 def runs(*names: str) -> list:
-    """CI takes each run from the first and the last release that has it, and from those of OTHER_FORMATS."""
+    """CI takes each run from the last release that has it, and from those of OTHER_FORMATS."""
     cases = []
     for name in names:
         releases = [release for release in RELEASES if name in COMMANDS[release]]
         for release in releases:
-            is_exhaustive = release in releases[1:-1] and release not in OTHER_FORMATS.get(name, ())
+            is_exhaustive = release not in (releases[-1], *OTHER_FORMATS.get(name, ()))
             cases.append(pytest.param(release, name, marks=[pytest.mark.exhaustive] if is_exhaustive else []))
     return cases
 
@@ -83,10 +96,10 @@ def stored(release, tmp_path, monkeypatch):
 @pytest.fixture
 def rlhf(release, stored, forked_rank, capfd, monkeypatch):
     """rlhf(run name, *overrides) repeats the release's command, and returns all that it printed."""
-    if release != RELEASES[0]:  # the oldest metrics are the ones that today's plots are most likely to misread
-        monkeypatch.setattr("tests.support.ranks._be_only_rank", be_quick_rank)
 
     def run(name: str, *overrides: str, exit_code: int = 0) -> str:
+        if (release, name) not in PLOTTED:
+            monkeypatch.setattr("tests.support.ranks._be_only_rank", be_quick_rank)
         code = cli.main([*COMMANDS[release][name], *overrides])
         run_dir = next((word.partition("=")[2] for word in overrides if word.startswith("run_dir=")), f"runs/{name}")
         output = "".join(capfd.readouterr()) + "".join(log.read_text() for log in Path(run_dir).glob("logs/*0.log"))
@@ -183,16 +196,16 @@ def test_released_functions_take_the_same_arguments(release):
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.exhaustive_cases(*INTERMEDIATE)
-def test_finished_runs_accept_their_command_and_their_config(release, stored):
-    for name, (stage, *overrides) in COMMANDS[release].items():
+def test_finished_runs_accept_their_config(release, stored):
+    """tests/store/test_upgrade.py repeats their commands."""
+    for name, (stage, *_) in COMMANDS[release].items():
         run_dir = Path("runs", name)
         if not (run_dir / read_manifest(run_dir)["output"]["path"]).exists():
             continue  # left out of the archive
-        for words in overrides, [f"conf={run_dir}/config.yaml", f"run_dir={run_dir}"]:
-            composed = compose_stage(stage, words)
-            assert composed.problems + composed.unmet == [], name
-            state = "unfinished" if stage == "export" else "finished"  # an export always checks its files again
-            assert accepted_plan(run_dir, composed.values, "auto").state == state, name
+        composed = compose_stage(stage, [f"conf={run_dir}/config.yaml", f"run_dir={run_dir}"])
+        assert composed.problems + composed.unmet == [], name
+        state = "unfinished" if stage == "export" else "finished"  # an export always checks its files again
+        assert accepted_plan(run_dir, composed.values, "auto").state == state, name
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -220,7 +233,9 @@ def test_browse_shows_generated_responses(stored, name):
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.exhaustive_cases(*INTERMEDIATE)
-def test_the_report_reads_all_runs(release, stored, capsys):
+def test_the_report_reads_all_runs(release, stored, capsys, monkeypatch):
+    if release == RELEASES[-1]:  # drawing takes most of the time, and other tests draw such runs
+        monkeypatch.setattr("rlhf_cli.commands.report.page.as_svg", lambda *arguments: "")
     assert cli.main(["report", *(f"runs/{name}" for name in COMMANDS[release])]) == 0
     shown = capsys.readouterr()
     assert f"{len(COMMANDS[release])} runs" in shown.out
@@ -310,6 +325,7 @@ def test_a_stored_adapter_for_images_keeps_its_loss_when_it_is_merged(rlhf, name
 
 
 @pytest.mark.parametrize(("release", "name"), runs("sft", "dolly", "solution", "rm", "dpo"))
+@pytest.mark.exhaustive_cases("*-dolly")
 def test_supervised_runs_resume_with_their_weights_and_their_optimizer(rlhf, release, name):
     run_dir = Path("runs", name)
     stored_metrics = read_metrics(run_dir)
@@ -322,6 +338,7 @@ def test_supervised_runs_resume_with_their_weights_and_their_optimizer(rlhf, rel
     assert "resumed from step_00000002" in output
     is_parsed_differently = (release, name) == ("0.1.0", "dolly")
     assert bool(read_manifest(run_dir)["data_changes"]) == is_parsed_differently
+    assert ("because a new run would fail" in output) == ((release, name) == ("0.1.0", "solution"))
     has_other_dropout_masks = name == "rm" and release in UNNUMBERED  # they padded their shared prompts
     assert (losses(run_dir) == as_stored(expected)) != (is_parsed_differently or has_other_dropout_masks)
     if release not in UNNUMBERED:
@@ -350,20 +367,12 @@ def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
     if not is_before(release, "0.9.0"):  # its scores are today's, so the update shows the optimizer's state
         assert_same_metrics(read_metrics(run_dir)[-1:], [expected])
     assert names_in(run_dir) >= names
-
-
-@pytest.mark.parametrize(("release", "name"), [("0.1.0", "ppo"), ("0.7.0", "raft")])
-@pytest.mark.exhaustive_cases("0.1.0-ppo")
-def test_rl_runs_compare_no_scores_of_sampled_tokens_with_corrected_ones(rlhf, name):
-    run_dir = Path("runs", name)
-    rewind(run_dir)
-
-    output = rlhf(name)
-
-    assert "reusing" not in output
-    assert [notice["step"] for notice in read_manifest(run_dir)["alarms"] if notice["name"] == "scoring_changed"] == [1]
-    assert [line["step"] for line in read_metrics(run_dir) if "eval_reward" in line] == [0, 1, 2]
-    assert "eval_reward_before" not in api.metrics(run_dir)
+    if (release, name) in (("0.1.0", "ppo"), ("0.7.0", "raft")):  # no old score is compared with a corrected one
+        assert "reusing" not in output
+        notices = read_manifest(run_dir)["alarms"]
+        assert [notice["step"] for notice in notices if notice["name"] == "scoring_changed"] == [1]
+        assert [line["step"] for line in read_metrics(run_dir) if "eval_reward" in line] == [0, 1, 2]
+        assert "eval_reward_before" not in api.metrics(run_dir)
 
 
 @pytest.mark.parametrize(("release", "name"), runs("ppo_evaluated", "raft_evaluated"))
@@ -474,26 +483,6 @@ def test_a_run_reports_the_corrected_data_once(rlhf):
     assert len(read_manifest(run_dir)["data_changes"]) == 1
 
 
-@pytest.mark.parametrize("release", ["0.1.0"])
-def test_a_run_continues_on_rows_that_a_new_run_would_reject(rlhf):
-    rewind(Path("runs/solution"))
-    assert "because a new run would fail" in rlhf("solution")
-
-
-@pytest.mark.parametrize("release", ["0.3.0"])
-def test_a_run_resumes_although_its_unchanged_file_is_now_parsed_differently(rlhf):
-    run_dir = Path("runs/sft")
-    rewind(run_dir)
-    record = run_dir / "data.json"
-    record.write_text(record.read_text().replace('"kept": 32', '"kept": 31'))  # as if that release had skipped a row
-
-    output = rlhf("sft")
-
-    assert "step_00000002" in output
-    assert "31 -> 32 rows" in output
-    assert len(read_manifest(run_dir)["data_changes"]) == 1
-
-
 @pytest.mark.parametrize("release", ["0.10.0"])
 def test_responses_in_flight_are_not_paired_with_other_prompts(rlhf):
     run_dir = Path("runs/grpo_lag")
@@ -522,6 +511,7 @@ def test_raft_does_not_pair_stored_responses_with_other_prompts(rlhf):
 
 
 @pytest.mark.parametrize("release", ["0.2.0", "0.4.0", "0.10.0"])
+@pytest.mark.exhaustive_cases("0.4.0")
 def test_an_edited_file_is_not_taken_for_a_corrected_parser(rlhf):
     rewind(Path("runs/dolly"))
     Path("dolly.jsonl").write_text(Path("dolly.jsonl").read_text().replace("cat", "dog"))

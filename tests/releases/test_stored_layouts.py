@@ -121,6 +121,7 @@ def with_outside_target(name):
 
 
 @pytest.mark.parametrize("name", OUTSIDE_TARGETS)
+@pytest.mark.exhaustive_cases("text_only_ppo")
 def test_a_run_resumes_with_targets_outside_the_language_model(name):
     assert cli.main(with_outside_target(name)) == 0
 

@@ -6,6 +6,7 @@ from tests.releases import LAYOUTS, RELEASES, outputs, unpack
 
 
 @pytest.mark.parametrize("archive", [*RELEASES, LAYOUTS])
+@pytest.mark.exhaustive_cases("0.5.0", "0.6.0", "0.8.0", "0.9.0", "0.10.0")
 def test_archived_models_give_their_recorded_outputs(archive, tmp_path):
     unpack(archive, tmp_path)
     recorded = {line["model"]: line for line in outputs.recorded() if line["archive"] == archive}
