@@ -94,7 +94,8 @@ def test_the_page_needs_nothing_beside_it_and_runs_only_its_own_script(tmp_path:
     lines = [{"step": s, bad: 1.0, f"reward/{bad}": 1.0, "reward/b": 1.0, f"alarm/{bad}": 1.0} for s in (0, 1)]
     run = make_run(
         tmp_path / "<b>&$x$\x1b", "ppo", lines, {bad: Path(f"{bad}\0")},
-        {"status": bad, "base_model": bad, "data": [{"path": bad}], "versions": {bad: bad}, "git_commit": bad},
+        {"status": bad, "base_model": bad, "data": [{"path": bad}], "versions": {bad: bad}, "git_commit": bad}
+        | {"alarms": [{"name": bad, "step": 0, "message": bad}]},
         ppo={bad: bad, "advantage": bad},
     )  # fmt: skip
     (run / "samples").mkdir()
