@@ -21,7 +21,8 @@ EXEMPT = {
     "searches places that may be somebody else's": """
         store/locate.py:find_input store/versions.py:in_renamed_runs store/versions.py:in_other_versions
         store/versions.py:_runs_in store/artifacts.py:_as_adapter store/artifacts.py:_search_base
-        store/artifacts.py:_find_base store/bases.py:unmark_base runs/inputs.py training/run/data/leakage.py
+        store/artifacts.py:_find_base store/bases.py:unmark_base runs/inputs.py runs/upgrade.py
+        training/run/data/leakage.py
         commands/report/runs.py:_runs_below commands/report/chain.py commands/report/images.py commands/browse/page.py
         data/read/image_files.py reward/columns.py
     """,
