@@ -96,7 +96,7 @@ def test_only_the_migration_asks_which_release_made_a_run():
     allowed = {"__init__.py": {__version__}, "runs/manifest.py": {"started_by"}, "store/manifest.py": {"started_by"}}
     names = {"started_by", "versions.rlhf-cli", __version__, *RELEASES}
     found = {}
-    for path in set(PACKAGE.rglob("*.py")) - MIGRATION:
+    for path in set(PACKAGE.rglob("*.py")) - {PACKAGE / "store/upgrade.py"}:
         nodes = ast.walk(ast.parse(path.read_bytes()))
         if used := {node.value for node in nodes if isinstance(node, ast.Constant)} & names:
             found[str(path.relative_to(PACKAGE))] = used
