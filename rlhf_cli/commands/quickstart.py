@@ -75,8 +75,8 @@ def commands(runs: str, overrides: list[str]) -> list[list[str]]:
 
     from_sft = ("conf=quickstart", f"model.path={runs}/sft")
     reward = f"reward.sources=[{{path: {as_value(f'{runs}/rm_merged')}}}]"
-    # The reward model has held out the last rows.
-    held_out_pairs = (f"data.path={QUICKSTART_DATA}/pairs.jsonl", 'data.split="[-200:]"')
+    # The reward model has held out the last rows. Stored scores of other rows are set aside, and stop no later stage.
+    held_out_pairs = (f"data.path={QUICKSTART_DATA}/pairs.jsonl", 'data.split="[-200:]"', "resume=redo")
     return [
         command("sft", "sft", "conf=quickstart"),
         command("rm", "rm", *from_sft),
