@@ -85,6 +85,8 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
         return manifest
     if manifest.get("stage") == "generate" and "measured_on" in manifest["derived"]:
         manifest["derived"] = _with_policy_limit(manifest["derived"])
+    if manifest.get("stage") in ("ppo", "raft") and "alarms" not in stored:
+        manifest["alarms"] = _logged_alarms(run_dir)
     if notices := _unnoticed_leaks(manifest):
         manifest["alarms"] = _entries(manifest["alarms"]) + notices
     if not manifest.get("started_by"):
@@ -104,6 +106,16 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     if _started_before(manifest, "0.5.0") and manifest.get("stage") == "rm":
         manifest["labels"] = manifest.get("labels") or _labels(manifest, run_dir)
     return manifest
+
+
+def _logged_alarms(run_dir: Path) -> list[Values]:
+    """Return the notices of an RL run from before 0.4.0, which has its alarms only in metrics.jsonl."""
+    lines = read_rows(run_dir / METRICS, lambda line: "step" in line)[0] if presence.is_file(run_dir / METRICS) else []
+    first = {key: line["step"] for line in reversed(lines) for key in line if key.startswith("alarm/") and line[key]}
+    return [
+        {"name": key.removeprefix("alarm/"), "step": step, "message": f"{METRICS} has {key}"}
+        for key, step in sorted(first.items())
+    ]
 
 
 def _unnoticed_leaks(manifest: Mapping[str, Any]) -> list[Values]:

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from rlhf_cli import __version__, cli
-from rlhf_cli.common.files import write_json
+from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import plan_for
@@ -122,6 +122,14 @@ def test_cells_that_were_both_text_and_values_are_changed_data(release, name, ce
         run = StoredRun.open(run_dir)
         acquire(run, run.config, is_new=False).close()
     assert len(read_manifest(run_dir)["data_changes"]) == is_changed
+
+
+@pytest.mark.parametrize(("stored", "expected"), [({}, [("length_drop", 2)]), ({"alarms": []}, [])])
+def test_alarms_that_only_the_metrics_have_are_notices(stored, expected, tmp_path):
+    write_json(tmp_path / "manifest.json", {"schema_version": 2, "stage": "ppo", "status": "complete"} | stored)
+    lines = [{"step": step, "alarm/length_drop": float(step >= 2), "alarm/truncated": 0.0} for step in (1, 2, 3)]
+    write_rows(tmp_path / "metrics.jsonl", lines)
+    assert [(notice["name"], notice["step"]) for notice in read_manifest(tmp_path)["alarms"]] == expected
 
 
 def test_a_resume_gives_a_run_without_data_json_the_record_of_both_datasets(tmp_path):
