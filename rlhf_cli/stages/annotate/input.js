@@ -45,7 +45,7 @@ export function listen(closeBox) {
     if (!button) return;
     event.preventDefault();
     if (!event.repeat && isMeant(button, button.dataset.key, event.timeStamp)) button.click();
-  }, true);  // before conversation.js, which then leaves its key to the button
+  }, true);
 
   document.querySelector("footer").addEventListener("click", event => {
     const button = event.target.closest("button");

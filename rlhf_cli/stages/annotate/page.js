@@ -59,10 +59,8 @@ function draw() {
   const focusedName = footer.querySelector("button:focus-visible")?.name;
   const undoButton = button("Backspace", "undo", undo, {disabled: !steps.length && !state.last});
   if (state.showing) {
-    const isRaw = document.documentElement.classList.contains("show-raw");
-    const rawButton = button("r", "raw text", null, {className: "raw-switch", ariaPressed: isRaw});
     at("answer").replaceChildren(...MODES[state.mode]({...state, marks: steps.at(-1) ?? [], mark, save, redraw: draw}));
-    at("tools").replaceChildren(undoButton, ...notes.buttons(state.flags), rawButton);
+    at("tools").replaceChildren(undoButton, ...notes.buttons(state.flags));
   } else {
     const submitButton = button("Enter", "submit", submit, {className: "chosen"});
     at("answer").replaceChildren(make("div", {className: "choices"}, submitButton));
