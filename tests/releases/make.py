@@ -25,7 +25,7 @@ from pathlib import Path
 from tests.releases import ANNOTATE, DRAFT, FOLDER, ROOT_PLACEHOLDER, judge
 from tests.support.agent_cases import write_agents
 from tests.support.image_families import write_image, write_image_model
-from tests.support.studies import ask, judgement
+from tests.support.studies import ask, draft, judgement
 from tests.support.tool_cases import write_calling_policy, write_tools
 
 WORDS = ["red", "green", "blue", "cat", "dog", "bird", "runs", "sleeps", "sings", "here", "there", "today"]
@@ -187,7 +187,7 @@ def interrupt_annotation(work: Path, environment: dict[str, str]) -> None:
         try:
             address = next(found[0] for line in process.stdout if (found := re.search(r"http://\S+", line)))
             state = ask(address, "judge", judgement(ask(address).state, {"ranks": [1, 2], "verdict": "better"})).state
-            assert ask(address, "draft", {"ticket": state["showing"]["ticket"], "changes": DRAFT}).status == 200
+            assert ask(address, "draft", draft(state, DRAFT)).status == 200
         finally:
             process.terminate()
             process.communicate()

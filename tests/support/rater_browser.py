@@ -30,14 +30,27 @@ class Browser:
         time.sleep(DOUBLE_PRESS_SECONDS)
         webdriver.ActionChains(self.driver, duration=0).send_keys(*keys).perform()
 
-    def press_twice(self, digit: str) -> None:
-        """The events are stamped 80 ms apart, however busy the machine is."""
-        time.sleep(DOUBLE_PRESS_SECONDS + 0.08)
-        now = time.time()
-        for timestamp in (now - 0.08, now):
+    def type_digits(self, digits: str, seconds: float) -> None:
+        """The events are stamped `seconds` apart, however busy the machine is."""
+        time.sleep(DOUBLE_PRESS_SECONDS + seconds * len(digits))
+        start = time.time() - seconds * len(digits)
+        for number, digit in enumerate(digits):
             for kind in ("keyDown", "keyUp"):
-                event = {"type": kind, "key": digit, "code": f"Digit{digit}", "timestamp": timestamp}
+                event = {"type": kind, "key": digit, "code": f"Digit{digit}", "timestamp": start + seconds * number}
                 self.driver.execute_cdp_cmd("Input.dispatchKeyEvent", event)
+
+    def compose(self, letters: str, key: str, text: str) -> None:
+        """Type letters into an input method, and choose a text for them with a key."""
+        for end in range(1, len(letters) + 1):
+            composition = {"text": letters[:end], "selectionStart": end, "selectionEnd": end}
+            self.driver.execute_cdp_cmd("Input.imeSetComposition", composition)
+        event = {"type": "rawKeyDown", "key": key, "windowsVirtualKeyCode": 229}
+        self.driver.execute_cdp_cmd("Input.dispatchKeyEvent", event)
+        self.driver.execute_cdp_cmd("Input.insertText", {"text": text})
+
+    def click(self, selector: str) -> None:
+        time.sleep(DOUBLE_PRESS_SECONDS)
+        self.driver.find_element("css selector", selector).click()
 
     def tap(self, *labels: str, times: int = 1) -> None:
         """Touch the first button that ends with each label, several times at the same place and 80 ms apart."""

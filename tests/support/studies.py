@@ -77,6 +77,16 @@ def judgement(state: Any, answer: Any, id: str | None = None) -> dict[str, Any]:
     return {"ticket": state["showing"]["ticket"], "id": id or uuid.uuid4().hex, "seconds": 2.0, "answer": answer}
 
 
+def draft(state: Any, changes: dict[str, Any]) -> dict[str, Any]:
+    """What the page sends when the notes of what it shows are changed."""
+    showing = state["showing"]
+    return {
+        "ticket": showing["ticket"],
+        "changes": changes,
+        "seen": {name: [showing["notes"][name]] for name in changes},
+    }
+
+
 def raw_text(rendered: str) -> str:
     """The text of a rendered prompt or response."""
     return html.unescape("".join(re.findall(r'class="raw"[^>]*>(.*?)</div>', rendered, re.DOTALL)))

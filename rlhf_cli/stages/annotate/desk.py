@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hmac
 import math
-import uuid
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
@@ -23,7 +22,7 @@ NO_RATER = ""  # a name that no rater can have, so that nobody is told its key
 
 
 class OutdatedPage(Exception):
-    """The request does not fit the run any more, for example because its items have changed."""
+    """The request does not fit the run any more, because its items have changed or another window was faster."""
 
 
 class Desk:
@@ -60,12 +59,11 @@ class Desk:
             self._say(line)
 
     def state(self, rater: str, showing: Showing | None = None) -> Line:
-        """The page's content with this showing, or else the next one. `last` is the ticket that undo takes back."""
+        """The page's content with this showing, or else the next one. `last` is the verdict that undo takes back."""
         study = self.study
         judged, total = study.progress(rater)
         left = study.left(rater)
         pace = study.seconds(rater)
-        last = next(reversed(study.judgements.get(rater, {})), None)
         showing = showing or next(iter(left), None)
         return {
             "mode": study.settings.mode,
@@ -74,25 +72,25 @@ class Desk:
             "judged": judged,
             "total": total,
             "seconds_left": None if pace is None else pace * len(left),
-            "last": last and self._ticket(rater, last),
+            "last": self._last(rater),
+            "is_submitted": rater not in self.awaited,
             "showing": showing and self._describe(rater, showing),
         }
 
     def write(self, rater: str, given: Line) -> Line:
         """Save the changed fields of a draft, and return all of them.
 
-        If another window has judged the item meanwhile, other notes take that verdict back: it was given without them.
+        The item must have no verdict, and each note a value that the page has `seen`, or already the new one.
         """
         showing = self._find(rater, given["ticket"])
         changes = dict(given["changes"])
         check_changes(changes)
-        self._drafts.update(given["ticket"], changes)
         notes = self._notes(rater, showing)
-        flags = self.study.settings.flags
-        line = self.study.judgements.get(rater, {}).get(showing)
-        if line and notes_in(notes, flags) != notes_in(line["answer"], flags):
-            self._record(uuid.uuid4().hex, rater, showing, None, 0.0)
-        return notes
+        is_stale = any(notes[name] not in (changes[name], *given["seen"][name]) for name in changes.keys() - {OPEN})
+        if is_stale or showing in self.study.judgements.get(rater, {}):
+            raise OutdatedPage
+        self._drafts.update(given["ticket"], changes)
+        return notes | changes
 
     def judge(self, rater: str, given: Line) -> Line:
         """Save a verdict together with the item's notes, or take it back if `answer` is null. Return the new state."""
@@ -104,6 +102,8 @@ class Desk:
         if not (math.isfinite(seconds) and seconds >= 0):
             raise ValueError("its seconds")
         if given["answer"] is None:
+            if id not in self.study.ids and self._last(rater) != {key: given[key] for key in ("ticket", "last_id")}:
+                raise OutdatedPage
             self._record(id, rater, showing, None, seconds)
             return self.state(rater, showing)
         if id not in self.study.ids:  # a repeated request must not remove a later draft
@@ -119,6 +119,11 @@ class Desk:
         self._submitted.add(rater)
         self.say_awaited()
         return {"awaited": self.awaited}
+
+    def _last(self, rater: str) -> Line | None:
+        for showing, line in reversed(self.study.judgements.get(rater, {}).items()):
+            return {"ticket": self._ticket(rater, showing), "last_id": line["id"]}
+        return None
 
     def _record(self, id: str, rater: str, showing: Showing, answer: Line | None, seconds: float) -> None:
         self.study.record(id, rater, showing, answer, seconds)

@@ -13,7 +13,7 @@ export function make(tag, options, ...children) {
   return element;
 }
 
-// A button that shows its key. input.js presses it for that key.
+// A button that shows its key. input.js presses it for that key, and reads the option `decidesAlone`.
 export function button(key, name, press, options) {
   const sign = make("kbd", {}, KEY_SIGNS[key] ?? key.toUpperCase());
   const made = make("button", {type: "button", name, onclick: press, ...options}, sign, name);

@@ -1,16 +1,17 @@
 // The comment, the better response and the flags of the item that is shown. Each change goes to the server at once, and
-// only what has changed is sent, so that a window never erases what was written in another one.
+// names the values that it replaces, so that a window never erases what was written in another one.
 
 import {at, button} from "./elements.js";
 import {OUTDATED, request, sendOnLeaving} from "./requests.js";
 
 const TEXTS = {comment: {key: "c", title: "Comment"}, rewritten: {key: "w", title: "Better response"}};
-const RAW_KEY = "r";  // of conversation.js
+const STALE = "Not saved: this item has changed elsewhere. Copy any text that you want to keep, and reload the page.";
 
 export class Notes {
   #ticket = null;
   #fields = {};  // comment, rewritten, flags, and `open`: the text whose box is open
   #unsaved = {};
+  #seen = {};  // of each unsaved field: the value that was edited, and one that may have reached the server since
   #sending = null;
   #redraw;
 
@@ -18,7 +19,7 @@ export class Notes {
     this.#redraw = redraw;
     at("text").oninput = () => this.#change({[this.#fields.open]: at("text").value});
     addEventListener("pagehide", () => {
-      if (!this.isSaved) sendOnLeaving("draft", {ticket: this.#ticket, changes: this.#unsaved});
+      if (!this.isSaved) sendOnLeaving("draft", {ticket: this.#ticket, changes: this.#unsaved, seen: this.#seen});
     });
   }
 
@@ -30,6 +31,7 @@ export class Notes {
     this.#ticket = showing?.ticket;
     this.#fields = showing?.notes ?? {};
     this.#unsaved = {};
+    this.#seen = {};
     this.#drawBox();
   }
 
@@ -49,7 +51,7 @@ export class Notes {
       const options = {className: this.#fields[field].trim() ? "written" : "", ariaExpanded: isOpen};
       return button(key, title.toLowerCase(), () => this.#change({open: isOpen ? null : field}), options);
     });
-    const taken = new Set([RAW_KEY, ...texts.map(made => made.dataset.key)]);
+    const taken = new Set(texts.map(made => made.dataset.key));
     return [...texts, ...flags.map(flag => this.#flagButton(flag, taken))];
   }
 
@@ -64,6 +66,7 @@ export class Notes {
   }
 
   #change(changes) {
+    for (const field in changes) this.#seen[field] ??= [this.#fields[field]];
     Object.assign(this.#fields, changes);
     Object.assign(this.#unsaved, changes);
     this.#drawBox();
@@ -79,11 +82,16 @@ export class Notes {
   async #sendUnsaved() {
     while (!this.isSaved) {
       const changes = {...this.#unsaved};
-      const {status, value} = await request("draft", {ticket: this.#ticket, changes}, "Not saved");
-      if (status === OUTDATED) at("notice").textContent = "Not saved: the items have changed; reload the page";
-      if (status === OUTDATED || !value) return;
+      const body = {ticket: this.#ticket, changes, seen: structuredClone(this.#seen)};
+      for (const field in changes) this.#seen[field][1] = changes[field];
+      const {status, value} = await request("draft", body, "Not saved");
+      if (status === OUTDATED) at("notice").textContent = STALE;
+      if (status === OUTDATED || !value) return at("draft").replaceChildren();
       for (const field in changes) {
-        if (this.#unsaved[field] === changes[field]) delete this.#unsaved[field];
+        this.#seen[field] = [changes[field]];
+        if (this.#unsaved[field] !== changes[field]) continue;
+        delete this.#unsaved[field];
+        delete this.#seen[field];
       }
       const merged = {...value, ...this.#unsaved, open: this.#fields.open};
       const hasNews = Object.keys(merged).some(field => String(merged[field]) !== String(this.#fields[field]));

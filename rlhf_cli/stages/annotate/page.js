@@ -1,10 +1,10 @@
 // Shows what the server sends, and sends it the verdicts. Each action is a button, and its key presses it.
 
 import {at, button, figures, make, rendered} from "./elements.js";
-import {listen, noteNewItem} from "./input.js";
+import {holdKeys, listen, noteNewItem, releaseKeys} from "./input.js";
 import {Notes} from "./notes.js";
-import {drawOrder, marksOf} from "./ranking.js";
-import {OUTDATED, attempt, request} from "./requests.js";
+import {drawOrder} from "./ranking.js";
+import {OUTDATED, attempt, numRetries, request} from "./requests.js";
 import {drawScales, drawVerdicts} from "./verdicts.js";
 
 // Each returns its buttons, given the state with `marks`, and the functions `mark(next)`, `save(answer)` and `redraw()`.
@@ -21,9 +21,10 @@ let numInputs = 0;
 
 function show(next) {
   const {showing} = next;
-  steps = next.mode === "rank" && showing?.earlier.ranks ? [marksOf(showing.earlier.ranks)] : [];
+  steps = [];
   document.body.classList.toggle("one", !showing || showing.responses.length === 1);
   if (showing) main.replaceChildren(...itemParts(showing));
+  else if (next.is_submitted) main.replaceChildren(ending("Thank you!", "Everything is saved."));
   else main.replaceChildren(ending("All done", "Submit your judgements, or go back to change one."));
   update(next);
   scrollTo(0, 0);
@@ -51,6 +52,8 @@ function update(next) {
   const time = minutes < 90 ? `${minutes} min` : `${(minutes / 60).toFixed(1)} h`;
   Object.assign(document.querySelector("progress"), {max: state.total || 1, value: state.judged});
   at("pace").textContent = `${state.judged} of ${state.total}` + (minutes ? ` · about ${time} left` : "");
+  const isWithdrawn = Object.keys(state.showing?.earlier ?? {}).length > 0;
+  at("notice").textContent = isWithdrawn ? "Your verdict on this item is withdrawn until you give one again." : "";
   notes.show(state.showing);
   draw();
 }
@@ -62,8 +65,8 @@ function draw() {
     at("answer").replaceChildren(...MODES[state.mode]({...state, marks: steps.at(-1) ?? [], mark, save, redraw: draw}));
     at("tools").replaceChildren(undoButton, ...notes.buttons(state.flags));
   } else {
-    const submitButton = button("Enter", "submit", submit, {className: "chosen"});
-    at("answer").replaceChildren(make("div", {className: "choices"}, submitButton));
+    const submitButton = button("Enter", "submit", submit, {className: "chosen", decidesAlone: true});
+    at("answer").replaceChildren(...state.is_submitted ? [] : [make("div", {className: "choices"}, submitButton)]);
     at("tools").replaceChildren(undoButton);
   }
   [...footer.querySelectorAll("button")].find(made => made.name === focusedName)?.focus({preventScroll: true});
@@ -82,12 +85,16 @@ function undo() {
   else save(null, state.last);
 }
 
-// Sends the notes and then a request, and takes no input meanwhile. Returns the reply, or {} if the notes are rejected.
+// Sends the notes and then a request, and takes no input meanwhile. Returns the reply, which is {} if the notes are
+// rejected. It has `pressKeys` for what was typed ahead, unless a notice has told the rater that the page is stuck.
 async function send(path, body, failure) {
+  const numBefore = numRetries;
   setBusy(true);
+  holdKeys();
   const reply = await notes.flush() ? await request(path, body, failure) : {};
+  const pressKeys = releaseKeys();
   setBusy(false);
-  return reply;
+  return numRetries === numBefore ? {...reply, pressKeys} : reply;
 }
 
 function setBusy(value) {
@@ -97,13 +104,15 @@ function setBusy(value) {
 }
 
 // The page moves on when the server has the judgement on its disk. A repeated one has the same id, and counts once.
-async function save(answer, ticket = state.showing.ticket) {
+// judged: {ticket} of the item, and to take a verdict back also its `last_id`.
+async function save(answer, judged = {ticket: state.showing.ticket}) {
   const id = crypto.getRandomValues(new Uint32Array(4)).join("-");
   const seconds = (performance.now() - shownAt) / 1000;
-  const {status, value} = await send("judge", {ticket, id, seconds, answer}, "Not saved");
+  const {status, value, pressKeys} = await send("judge", {...judged, id, seconds, answer}, "Not saved");
   if (value) show(value);
   else draw();
-  if (status === OUTDATED) at("notice").textContent = "Not saved: the items have changed since this page was opened.";
+  if (status === OUTDATED) at("notice").textContent = "Not saved: this page was out of date, and has been updated.";
+  else if (value) pressKeys?.();
 }
 
 async function submit() {

@@ -8,7 +8,7 @@ import {button, make} from "./elements.js";
 const PLACES = ["", "best", "2nd", "3rd", "4th", "5th", "6th", "7th", "8th", "9th"];
 const DRAG_PIXELS = 8;  // a shorter way is still a press
 
-export function marksOf(ranks) {
+function marksOf(ranks) {
   const order = ranks.map((_, index) => index).sort((a, b) => ranks[a] - ranks[b]);
   return order.map((index, place) => ({index, tied: place > 0 && ranks[index] === ranks[order[place - 1]]}));
 }
@@ -19,7 +19,9 @@ function ranksOf(marks) {  // 1 is the best; two at rank 1 are followed by rank 
   return ranks;
 }
 
-export function drawOrder({showing, marks, mark, save, redraw}) {
+// An earlier ranking is shown until a number begins a new one.
+export function drawOrder({showing, marks: entered, mark, save, redraw}) {
+  const marks = entered.length ? entered : marksOf(showing.earlier.ranks ?? []);
   const unplaced = [...showing.responses.keys()].filter(index => !marks.some(placed => placed.index === index));
   const row = [...marks, ...unplaced.map(index => ({index, tied: false}))];
   const isComplete = unplaced.length <= 1;
@@ -35,7 +37,7 @@ export function drawOrder({showing, marks, mark, save, redraw}) {
     made.ariaLabel = `${name}, ${PLACES[ranks[index]] ?? "not ranked yet"}`;
     made.dataset.key = name;
     made.onclick = () => {
-      if (unplaced.includes(index)) mark([...marks, {index, tied: false}]);
+      if (!entered.some(placed => placed.index === index)) mark([...entered, {index, tied: false}]);
     };
     made.onpointerdown = event => drag(event, (place, tied) => {
       const next = moved(row, index, place, tied);
@@ -54,10 +56,10 @@ export function drawOrder({showing, marks, mark, save, redraw}) {
     return place && ranks[index] ? [tied ? "=" : "›", number(index)] : [number(index)];
   });
   const tieOptions = {disabled: marks.length < 2, className: marks.at(-1)?.tied ? "chosen" : ""};
-  const nextOptions = {disabled: !isComplete, className: isComplete ? "chosen" : ""};
+  const nextOptions = {disabled: !isComplete, className: isComplete ? "chosen" : "", decidesAlone: !entered.length};
   return [
-    make("div", {className: "order"}, make("span", {}, "Press the numbers or drag them, best first:"), ...numbers),
-    make("div", {className: "choices"},
+    make("div", {className: "order"}, make("span", {}, "Press or drag, best first:"), ...numbers),
+    make("div", {className: "choices ranking"},
       button("=", "as good as the one before", tie, tieOptions),
       button("Enter", "next", () => save({ranks}), nextOptions)),
   ];

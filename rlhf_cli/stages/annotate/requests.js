@@ -6,6 +6,7 @@ const TIMEOUT_MS = 10_000;
 const RETRY_MS = 1000;
 export const OUTDATED = 409;  // the reply is then the page's new state
 
+export let numRetries = 0;
 let isWaiting = false;
 
 function options(body) {
@@ -34,6 +35,7 @@ export async function request(path, body, failure) {
       return reply;
     }
     at("notice").textContent = `${failure} yet: ${reply.problem}. Retrying; keep this page open.`;
+    numRetries += 1;
     await new Promise(done => setTimeout(done, RETRY_MS));
   }
 }

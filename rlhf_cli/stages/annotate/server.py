@@ -26,7 +26,7 @@ from rlhf_cli.stages.annotate.desk import Desk, OutdatedPage
 from rlhf_cli.stages.annotate.study import Line, Study
 
 MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
-LONGEST = 200_000  # bytes of a request, which may hold a response that the rater has written
+LONGEST = 600_000  # bytes of a request, which may hold three versions of a response that the rater has written
 # The page loads only from this server, and inserts HTML in only one place: what the server has rendered.
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; base-uri 'none'; img-src 'self';"
@@ -148,7 +148,7 @@ def make_app(desk: Desk, keys: Mapping[str, str], hosts: set[str], end: Callable
         async def answer(request: Request, rater: str) -> Response:
             size = request.headers.get("content-length", "")
             if not size.isdecimal() or int(size) > LONGEST:
-                return PlainTextResponse(f"a text has at most {LONGEST:,} bytes; shorten it", 413)
+                return PlainTextResponse("the text is too long; shorten it", 413)
             try:
                 reply = change(rater, json.loads(await request.body()))
             except OutdatedPage:

@@ -19,7 +19,7 @@ export function drawVerdicts({showing: {earlier}, save}) {
       event.currentTarget.className = "chosen";
       save({verdict, ranks});
     };
-    return button(key, title, press, {className: wasChosen ? "before" : ""});
+    return button(key, title, press, {className: wasChosen ? "before" : "", decidesAlone: true});
   });
   return [make("div", {className: "choices verdicts"}, ...buttons)];
 }
@@ -40,6 +40,7 @@ export function drawScales({showing: {earlier}, scales, marks, mark, save}) {
     const made = make("button", {type: "button", name, ariaLabel: name, onclick: () => rate(number, points)}, points);
     if (marks[number] === points) made.className = "chosen";
     else if (earlier.ratings?.[scale] === points) made.className = "before";
+    made.decidesAlone = scales.length === 1;
     if (number === open) made.dataset.key = points;
     return made;
   }

@@ -31,7 +31,7 @@ from tests.support.rl_cases import rows
 from tests.support.run_files import write_config, write_manifest
 from tests.support.stage_cases import write_rows
 from tests.support.stored_runs import accepted_plan
-from tests.support.studies import ask, item, judge_all, judgement, make_study, served
+from tests.support.studies import ask, draft, item, judge_all, judgement, make_study, served
 
 RATED = {"ratings": {"quality": 3}}
 
@@ -156,11 +156,14 @@ def test_taken_back_repeated_in_two_windows_and_on_a_full_disk(tmp_path: Path, m
         assert ask(address, "judge", body).state == second, "the answer was lost on its way, and is asked for again"
         other_window = judgement(first, {"ratings": {"quality": 5}})
         assert ask(address, "judge", other_window).state["showing"] == second["showing"]
-        assert second["last"] == first["showing"]["ticket"]
-        undone = ask(address, "judge", judgement(first, None)).state
+        assert ask(address, "judge", judgement(first, None) | second["last"]).status == 409, "that verdict is replaced"
+        undo = judgement(first, None) | ask(address).state["last"]
+        undone = ask(address, "judge", undo).state
+        assert ask(address, "judge", undo).status == 200
         assert (undone["judged"], undone["total"]) == (0, 3)
         assert undone["showing"] == first["showing"] | {"earlier": other_window["answer"]}
-        ask(address, "draft", {"ticket": body["ticket"], "changes": {"comment": "short", "rewritten": " "}})
+        for _ in range(2):  # the first reply was lost
+            assert ask(address, "draft", draft(first, {"comment": "short", "rewritten": " "})).status == 200
         ask(address, "judge", judgement(first, {"ratings": {"quality": 1}}))
     assert len(rows(tmp_path / "judgements.jsonl")) == 4
     again = Study(tmp_path, study.settings)
@@ -184,7 +187,7 @@ def test_only_who_has_an_address_and_no_other_page(tmp_path: Path) -> None:
             (ask(mine, "judge", body, Origin="null"), 403),
             (ask(mine, "next", None, Origin=f"http://127.0.0.1:{int(port) - 1}"), 403),
             (ask(mine, "judge", body, Host=f"evil.example:{port}", Origin=f"http://evil.example:{port}"), 400),
-            (ask(mine, "judge", b" " * 300_000), 413),
+            (ask(mine, "judge", b" " * 700_000), 413),
             (ask(mine, "judge", b"[" * 100_000), 400),
             (ask(mine, "draft", {"ticket": body["ticket"], "changes": {"ranks": [1, 2]}}), 400),
             (ask(mine, "judge", body | {"answer": {"ranks": [1, 1], "verdict": "better"}}), 400),
@@ -228,7 +231,8 @@ def test_the_terminal_and_the_page_name_who_is_awaited(tmp_path: Path) -> None:
         assert ask(one, "finish", {}).status == 409
         ask(one, "judge", judgement(first, RATED))
         assert ask(one, "finish", {}).state == {"awaited": ["two"]}
-        ask(one, "draft", {"ticket": first["showing"]["ticket"], "changes": {"comment": "from another window"}})
+        assert ask(one, "draft", draft(first, {"comment": "from another window"})).status == 409
+        ask(one, "judge", judgement(first, None) | ask(one).state["last"])
         assert ask(one).state["showing"]["earlier"] == RATED
     assert said[2:] == [
         "waiting for one (judging), two (judging)",

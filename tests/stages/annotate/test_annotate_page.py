@@ -62,8 +62,7 @@ def test_by_keyboard_alone(settings: Any, keys: list[str], answer: Any, browser:
         browser.wait("1 of 3")
         browser.press(Keys.BACKSPACE)
         browser.wait("0 of 3")
-        if settings["mode"] == "rank":  # stands there as it was
-            browser.press(Keys.BACKSPACE)
+        browser.wait("withdrawn", "#notice")
         assert browser.text(".prompt") in began_with
         browser.press(*keys)
         browser.wait("1 of 3")
@@ -191,7 +190,7 @@ def test_a_reload_keeps_the_box_open_and_digits_are_text(browser: Browser, tmp_p
     assert as_shown(study, study.plans["me"][0]) == {
         "ranks": [1, 2],
         "verdict": "better",
-        "rewritten": "The sum is 24.二",
+        "rewritten": "The sum is 24.二4",
     }
 
 
@@ -241,6 +240,9 @@ def test_enter_presses_what_has_the_focus_and_submitting_ends_the_page(browser: 
         browser.tap("submit")
         browser.wait("still waits for other")
         assert "undo" not in browser.text()
+        browser.driver.refresh()
+        browser.wait("Thank you")
+        assert "submit" not in browser.text().lower()
 
 
 @pytest.mark.exhaustive
@@ -257,15 +259,87 @@ def test_submitting_waits_for_a_server_that_is_away(browser: Browser, tmp_path: 
     assert "yet" not in browser.text()
 
 
-@pytest.mark.parametrize("by", ["keys", "touch"])
-@pytest.mark.exhaustive_cases("touch")
-def test_a_double_press_gives_one_rating(by: str, browser: Browser, tmp_path: Path) -> None:
+def test_every_digit_counts_at_any_speed(browser: Browser, tmp_path: Path, monkeypatch: Any) -> None:
+    """The digits of the second item are typed while the first is being saved."""
+    items = [item("x", prompt=f"question {i}") for i in range(3)]
+    study = make_study(tmp_path, items, mode="rate", scales=dict.fromkeys("abc", 5))
+    is_typed = threading.Event()
+    record = study.record
+    monkeypatch.setattr(study, "record", lambda *line: is_typed.wait(20) and record(*line))
+    with browser.shown(study, tmp_path):
+        browser.press("c")
+        browser.compose("nihao", "1", "你好")
+        browser.compose("ok", "Enter", "ok")
+        browser.press(Keys.ESCAPE)
+        browser.type_digits("553", 0.2)
+        browser.press(*"331c2", Keys.ESCAPE)
+        is_typed.set()
+        browser.wait("2 of 3")
+        browser.type_digits("444", 0.01)
+        browser.wait("All done")
+    answers = [line["answer"] for line in study.judgements["me"].values()]
+    assert [list(answer["ratings"].values()) for answer in answers] == [[5, 5, 3], [3, 3, 1], [4, 4, 4]]
+    assert [answer.get("comment") for answer in answers] == ["你好ok", None, "2"]
+
+
+def test_enter_advances_after_another_button_had_the_focus(browser: Browser, tmp_path: Path) -> None:
+    items = [item("<think>Hm.</think>x", "y", "z", prompt=f"question {i}") for i in range(3)]
+    study = make_study(tmp_path, items, mode="rank", flags=["odd"])
+    with browser.shown(study, tmp_path):
+        browser.click("summary")
+        browser.press(*"213", Keys.ENTER)
+        browser.wait("1 of 3")
+        browser.press(*"213")
+        browser.click("summary")
+        browser.press(Keys.ENTER)
+        browser.wait("2 of 3")
+        browser.driver.execute_script("document.querySelector('[name=odd]').focus({focusVisible: true})")
+        browser.press(Keys.ENTER, *"213", Keys.ENTER)
+        browser.wait("All done")
+    ranked = {"ranks": [2, 1, 3]}
+    assert [as_shown(study, showing) for showing in study.plans["me"]] == [ranked, ranked, ranked | {"flags": ["odd"]}]
+
+
+def test_a_stale_page_changes_nothing_that_another_device_has_saved(browser: Browser, tmp_path: Path) -> None:
+    def reload_laptop(pace: str) -> None:
+        browser.driver.refresh()
+        browser.wait(pace, "#pace")
+
+    study = make_study(tmp_path, PAIRS)
+    with browser.shown(study, tmp_path) as address, chromium() as driver:
+        phone = Browser(driver)
+        browser.press("w", *"One.")
+        browser.wait("Draft saved")
+        driver.get(address)
+        phone.wait_for_box("One.")
+        phone.compose("er", "1", "二")
+        phone.wait("Draft saved")
+        browser.press("x")
+        browser.wait("Not saved", "#notice")
+        assert browser.box() == "One.x", "it can still be copied"
+        reload_laptop("0 of 3")
+        browser.wait_for_box("One.二")
+
+        phone.press(Keys.ESCAPE, "2")
+        phone.wait("1 of 3")
+        browser.press("y")
+        browser.wait("Not saved", "#notice")
+        reload_laptop("1 of 3")
+
+        phone.press(Keys.BACKSPACE)
+        phone.wait("0 of 3")
+        phone.press("4")
+        phone.wait("1 of 3")
+        browser.press(Keys.BACKSPACE)
+        browser.wait("Not saved", "#notice")
+    assert as_shown(study, study.plans["me"][0]) == {"ranks": [2, 1], "verdict": "better", "rewritten": "One.二"}
+
+
+@pytest.mark.exhaustive
+def test_a_double_tap_gives_one_rating(browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, [item("x")], mode="rate", scales={"good": 5, "kind": 5})
     with browser.phone(), browser.shown(study, tmp_path):
-        if by == "keys":
-            browser.press_twice("4")
-        else:
-            browser.tap("4", times=2)
+        browser.tap("4", times=2)
         browser.wait("kind", ".scale.now")
         browser.press("2")
         browser.wait("All done")
