@@ -309,6 +309,8 @@ def _remarks(annotation: Mapping[str, Any]) -> list[str]:
     if has_win_rates and not annotation.get("counts_equal_responses"):
         advice = "the same `rlhf annotate` command corrects them if its data is unchanged"
         lines.append(f"these results skip equal responses, which can distort win rates; {advice}")
+    if annotation.get("lacks_agreement"):
+        lines.append("repeat the `rlhf annotate` command to compute the raters' agreement again")
     if marked := [f"{flag} {count}" for flag, count in annotation.get("flags", {}).items() if count]:
         lines.append(f"flagged: {', '.join(marked)}")
     agrees = annotation.get("agreement_with_reward", {})

@@ -243,6 +243,19 @@ def upgrade_metrics(stored: Mapping[str, Any], renamed: Mapping[str, str] = RENA
     return {renamed.get(name, name): value for name, value in stored.items()}
 
 
+# --- annotation.json
+
+ANNOTATION_VERSION = 2
+
+
+def upgrade_annotation(stored: Mapping[str, Any]) -> Values:
+    """Drop the agreement on preferences of format 1, which depended on the order of an item's responses."""
+    if stored.get("version", 1) >= ANNOTATION_VERSION or stored["mode"] == "rate":
+        return dict(stored)
+    was_measured = any(alpha is not None for alphas in stored["agreement"].values() for alpha in alphas.values())
+    return {**stored, "agreement": {}, "lacks_agreement": was_measured}
+
+
 # --- the state of the RL loop in a checkpoint
 
 LOOP_STATE_VERSION = 8

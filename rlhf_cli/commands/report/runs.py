@@ -44,7 +44,7 @@ from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.manifest import entries, read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.run_files import read_run_config
-from rlhf_cli.store.upgrade import upgrade_metrics
+from rlhf_cli.store.upgrade import upgrade_annotation, upgrade_metrics
 
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
 MESSAGE_CHARS = 500
@@ -323,7 +323,7 @@ def read_run(path: Path, name: str) -> RunRecord:
 
     def annotated(annotation: Row) -> tuple[Opinion | None, list[Row]]:
         cases = annotation.get("disagreements", [])
-        return opinion(annotation), [case | {IMAGES: row_images(case, path)} for case in cases]
+        return opinion(upgrade_annotation(annotation)), [case | {IMAGES: row_images(case, path)} for case in cases]
 
     unannotated: tuple[Opinion | None, list[Row]] = (None, [])
     of_raters, cases = content(path / "annotation.json", annotated, unannotated)
