@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
@@ -11,8 +11,10 @@ from rlhf_cli.common.files import digest_file, read_object, write_json, write_te
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.presence import exists, is_file
 from rlhf_cli.store.layout import ALL_RESPONSES, ANNOTATION, JUDGEMENTS
+from rlhf_cli.store.upgrade import ANNOTATION_VERSION
 
-DIGESTS = ".results.json"  # of the result files and of their judgements; absent up to release 0.9.0
+DIGESTS = ".results.json"  # of the result files and of their judgements
+TIE_DIGITS = 9  # means of ratings that agree this far differ only by rounding
 
 
 def has_judgements(run_dir: Path) -> bool:
@@ -26,9 +28,17 @@ def have_judgements_changed(run_dir: Path) -> bool:
 
 
 def has_stale_results(run_dir: Path) -> bool:
-    """Return whether the judgements have changed, or their results are those of an earlier release."""
-    is_recorded = all(is_file(run_dir / name) for name in (DIGESTS, ALL_RESPONSES))
-    return has_judgements(run_dir) and (not is_recorded or have_judgements_changed(run_dir))
+    """Return whether the judgements have changed, or their results are incomplete or of an earlier format."""
+    if not has_judgements(run_dir):
+        return False
+    is_current = read_object(run_dir / ANNOTATION).get("version", 1) >= ANNOTATION_VERSION
+    return not (is_current and is_file(run_dir / ALL_RESPONSES)) or have_judgements_changed(run_dir)
+
+
+def with_ties(means: Sequence[float]) -> list[float]:
+    """Give equal means of ratings the same float."""
+    first: dict[float, float] = {}
+    return [first.setdefault(round(mean, TIE_DIGITS), mean) for mean in means]
 
 
 def save_results(run_dir: Path, texts: Mapping[str, str | None], judgements_digest: str) -> None:
@@ -42,8 +52,7 @@ def save_results(run_dir: Path, texts: Mapping[str, str | None], judgements_dige
     digests = {name: sha256(text.encode()).hexdigest() for name, text in texts.items() if text is not None}
     for name, text in texts.items():
         path = run_dir / name
-        is_from_earlier_release = name == ANNOTATION and not recorded  # its rows are today's, but not its win rates
-        if is_file(path) and not is_from_earlier_release:
+        if is_file(path):
             _keep_if_edited(path, (recorded.get(name), digests.get(name)))
         if text is None:
             path.unlink(missing_ok=True)

@@ -74,13 +74,13 @@ def read_items(
             " annotate.mode=rate"
         )
     num_responses = sum(len(group.responses) for group in groups)
-    report(f"{len(items)} items from {num_responses} responses to {len(groups)} prompts")
+    report(f"prompts: {len(groups)}, responses: {num_responses}, items to judge: {len(items)}")
     _report_assignments(len(items), settings, report)
     return Material(items, groups, [source.as_info() for source in sources])
 
 
 def recover_groups(data: SourceConfig, recorded: Sequence[Mapping[str, Any]], items: Iterable[Item]) -> list[Item]:
-    """Read the groups again for a run of release 0.9.0 or earlier, which stored only its items.
+    """Read the groups again for a run that has its items, but lacks all_responses.jsonl.
 
     Args:
         recorded: The manifest's entries of the sources.
@@ -144,7 +144,7 @@ def _report_assignments(num_items: int, settings: AnnotationConfig, report: Call
     """Report how many items are repeated, and how the items are divided among the raters."""
     plans = plan(num_items, settings).values()
     if num_repeats := sum(showing.again for showings in plans for showing in showings):
-        report(f"{num_repeats} items are shown a second time, to measure the raters' consistency (annotate.repeats)")
+        report(f"items shown a second time, to measure the raters' consistency: {num_repeats} (annotate.repeats)")
     if len(settings.raters) > 1:
         items_by_rater = [{showing.item for showing in showings} for showings in plans]
         num_per_rater = max(map(len, items_by_rater))

@@ -131,7 +131,7 @@ def _shares(pairs: Iterable[tuple[str, Pair]], outcome: Outcome) -> Shares:
             shares[key] = TIE + (fmean(known) - TIE) * len(outcomes) / len(own)
     num_to_judge = len(by_prompt) - len(tied)
     judged_fraction = len(shares) / num_to_judge if num_to_judge else 1.0
-    return shares | dict.fromkeys(tied[: round(judged_fraction * len(tied))], TIE)
+    return shares | dict.fromkeys(sorted(tied)[: round(judged_fraction * len(tied))], TIE)
 
 
 def _win_rates(opponents: list[Mapping[str, Shares]]) -> dict[str, dict[str, float]]:

@@ -10,7 +10,7 @@ import json
 import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import combinations
+from itertools import permutations
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,9 +22,10 @@ from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.parse.samples import endings_column
 from rlhf_cli.ops.ranking import correlation, pairwise_accuracy
 from rlhf_cli.stages.annotate.policies import preferred_policies, rated_policies
-from rlhf_cli.stages.annotate.study import VERSION, Item, Judged, Line, Study
-from rlhf_cli.store.judgements import save_results
+from rlhf_cli.stages.annotate.study import Item, Judged, Line, Study
+from rlhf_cli.store.judgements import TIE_DIGITS, save_results, with_ties
 from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, REWRITTEN
+from rlhf_cli.store.upgrade import ANNOTATION_VERSION
 
 PREFERENCE = "preference"
 NUM_CASES = 5
@@ -41,7 +42,7 @@ def write_results(study: Study, run_dir: Path) -> dict[str, Any]:
     comparisons = list((ranked_by_ratings if study.settings.mode == "rate" else preferred)(study, first))
     rewritten = [rewrite_row(entry) for entry in judged if "rewritten" in entry.answer]
     annotation = {
-        "version": VERSION,
+        "version": ANNOTATION_VERSION,
         "mode": study.settings.mode,
         "judgements": len(judged),
         "comparisons": len(comparisons),
@@ -89,7 +90,7 @@ def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
         if entry.item.prompt is not None:  # texts that answer nothing have nothing in common
             groups[entry.rater, str((entry.item.prompt, entry.item.columns))].append(entry)
     for (rater, _), group in groups.items():
-        worths = [worth(study, entry.answer) for entry in group]
+        worths = with_ties([worth(study, entry.answer) for entry in group])
         if len(set(worths)) > 1:
             texts = [entry.item.responses[0].value for entry in group]
             endings = endings_column([entry.item.responses[0].ending for entry in group])
@@ -132,11 +133,14 @@ def agreement(judged: Iterable[Judged]) -> dict[str, dict[str, float | None]]:
 
 
 def measured(answer: Line) -> Iterator[tuple[str, Any, float]]:
-    """(what, of which part of the item, an ordinal value)."""
+    """(what, of which part of the item, an ordinal value).
+
+    A pair counts in both directions, since the order of an item's responses means nothing.
+    """
     for name, value in answer.get("ratings", {}).items():
         yield name, None, value
     strength = 2 if answer.get("verdict") == "much better" else 1
-    for (i, a), (j, b) in combinations(enumerate(answer.get("ranks", [])), 2):
+    for (i, a), (j, b) in permutations(enumerate(answer.get("ranks", [])), 2):
         yield PREFERENCE, (i, j), strength * float(np.sign(b - a))
 
 
@@ -193,7 +197,7 @@ def beside_reward(study: Study, judged: Iterable[Judged]) -> dict[str, Any]:
     else:
         metrics, cases = _compare_rankings(study, by_item)
     disagreements = [case for case in cases if case.disagreement > 0]
-    disagreements.sort(key=lambda case: -case.disagreement)
+    disagreements.sort(key=lambda case: (-case.disagreement, case.item.key))
     largest = [case.as_dict(study.groups) for case in disagreements[:NUM_CASES]]
     return {"agreement_with_reward": metrics, "disagreements": largest}
 
@@ -201,7 +205,8 @@ def beside_reward(study: Study, judged: Iterable[Judged]) -> dict[str, Any]:
 def _compare_ratings(study: Study, by_item: Mapping[int, list[Judged]]) -> tuple[dict[str, float], list[_Case]]:
     """Correlate the mean ratings with the scores. An item's disagreement is the distance between its two z-scores."""
     items = [study.items[number] for number in by_item]
-    ratings = np.array([np.mean([worth(study, entry.answer) for entry in entries]) for entries in by_item.values()])
+    means = [np.mean([worth(study, entry.answer) for entry in entries]) for entries in by_item.values()]
+    ratings = np.round(means, TIE_DIGITS)
     scores = np.array([item.responses[0].score for item in items], np.float64)
     distances = np.abs(standardised(ratings) - standardised(scores))
     cases = [
@@ -216,29 +221,17 @@ def _compare_rankings(study: Study, by_item: Mapping[int, list[Judged]]) -> tupl
 
     An item's disagreement is the largest margin by which the reward prefers the worse response of such a pair.
     """
-    accuracies = []
+    accuracies: list[float] = []
     cases = []
     for number, entries in by_item.items():
         mean_ranks = np.mean([entry.answer["ranks"] for entry in entries], 0).tolist()
-        consensus = entries[0]._replace(answer={"ranks": mean_ranks})
-        disagreement = 0.0
-        for _, _, preference, gap in both_ways(consensus):
-            if preference > 0 and gap is not None:
-                accuracies.append(pairwise_accuracy(gap))
-                disagreement = max(disagreement, -gap)
+        scores = np.array([response.score for response in study.items[number].responses], np.float64)
+        gaps = np.subtract.outer(scores, scores)[np.less.outer(mean_ranks, mean_ranks)]  # better minus worse
+        accuracies += pairwise_accuracy(gaps).tolist()
+        disagreement = -float(gaps.min(initial=0.0))
         cases.append(_Case(study.items[number], disagreement, mean_ranks))
     metrics = {"accuracy": float(np.mean(accuracies))} if accuracies else {}
     return metrics, cases
-
-
-def both_ways(entry: Judged) -> Iterator[tuple[int, int, int, float | None]]:
-    """(one response, another, how many ranks it is better, how much higher it scores if both have a score)."""
-    ranks, responses = entry.answer["ranks"], entry.item.responses
-    for i, j in combinations(range(len(ranks)), 2):
-        a, b = responses[i].score, responses[j].score
-        gap = None if a is None or b is None else a - b
-        yield i, j, ranks[j] - ranks[i], gap
-        yield j, i, ranks[i] - ranks[j], None if gap is None else -gap
 
 
 def standardised(values: np.ndarray) -> np.ndarray:

@@ -106,6 +106,7 @@ def show_page(study: Study, run_dir: Path, display: Display, process: RankProces
     display.start(done, total, "judgement")
     process.watch.loop_started()
     serve(study, run_dir, display.say, tick)
+    tick()
     display.stop()
 
 

@@ -30,7 +30,7 @@ from rlhf_cli.store.layout import ALL_RESPONSES, JUDGEMENTS
 from rlhf_cli.store.manifest import utc_now
 
 ITEMS = "items.jsonl"
-VERSION = 1  # of a line of judgements.jsonl, and of annotation.json; those without one have the same layout
+VERSION = 1  # of a line of judgements.jsonl; those without one have the same layout
 ONE_SCALE = {"quality": 5}
 PACE_OF = 20  # so many of the last judgements say how long one takes
 # Each kind of preference, and whether one of the two responses is better.

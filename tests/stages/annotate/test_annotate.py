@@ -117,7 +117,7 @@ def test_judgements_with_and_without_a_version(tmp_path: Path) -> None:
     study = Study(tmp_path, study.settings)
     study.record("b", "me", Showing(1, False), answer, 1.0)
     assert [line.get("version") for line in rows(tmp_path / "judgements.jsonl")] == [None, 1]
-    assert write_results(study, tmp_path)["version"] == 1
+    assert write_results(study, tmp_path)["version"] == 2
     assert [row["chosen"] for row in rows(tmp_path / "comparisons.jsonl")] == ["y", "w"]
     write_rows(tmp_path / "judgements.jsonl", [unversioned | {"version": 2}])
     with pytest.raises(CheckpointError, match="version 2"):
@@ -286,8 +286,8 @@ def test_preferences_wins_and_agreement(tmp_path: Path) -> None:
     assert found["policies"]["b"]["wins"]["people"]["rate"] == 1.5 / 4
     assert found["policies"]["b"]["wins"]["reward"]["rate"] == 1.0
     assert found["agreement"]["preference"]["raters"] == 1.0
-    # Each value once the one way and once the other: 1 - D_o / D_e = 1 - 1 / (8 / 12).
-    assert math.isclose(found["agreement"]["preference"]["themselves"], -0.5)
+    # Both pairs in both directions, and each changes sides: 1 - D_o / D_e = 1 - 1 / (32 / 56).
+    assert math.isclose(found["agreement"]["preference"]["themselves"], -0.75)
     assert found["agreement_with_reward"] == {"accuracy": pytest.approx(1 / 3)}
     assert [case["prompt"] for case in found["disagreements"]] == ["0", "1"]
     assert found["flags"] == {"odd": 2, "cold": 0}

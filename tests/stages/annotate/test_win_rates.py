@@ -147,4 +147,4 @@ def test_judgements_of_earlier_releases_give_the_corrected_rates(mode, has_versi
     assert "skip equal responses" not in raters.printed
     assert not raters.saved
     assert [path.read_bytes() for path in run_dir.glob("comparisons*")] == [comparisons]
-    assert not list(run_dir.glob("*edited*"))
+    assert [path.read_text() for path in run_dir.glob("*edited*")] == ["{}"], "no digest says that it is unedited"
