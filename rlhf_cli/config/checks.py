@@ -18,7 +18,7 @@ from typing import Any
 
 from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.config.branch_point import CONTINUE_FROM
-from rlhf_cli.data.read.annotations import rewrites_problems
+from rlhf_cli.data.read.annotations import results_problem
 from rlhf_cli.data.read.scored_runs import selection_problem
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
@@ -139,16 +139,15 @@ def check_new_run(config: schema.StageConfig, pending: Sequence[Path] = ()) -> P
         if config.reward.overlong_tokens > limit:
             excess = f"{config.reward.overlong_tokens} is more than {RESPONSE} = {limit}"
             problems.add("reward.overlong_tokens", f"{excess}, so every response would be penalized; raise that limit")
-    data = section_of(config, schema.DataConfig)
-    if data is not None:
-        paths = [path for path in paths_of(data.path) if not is_within(path, pending)]
-        problems += [Problem("data.path", problem) for problem in rewrites_problems(paths, data.format)]
-    if data is None or data.has_row_weights:  # the scores may be the weights
+    data = section_of(config, schema.SourceConfig)
+    if data is None:
         return problems
+    selects = isinstance(data, schema.DataConfig) and not data.has_row_weights  # the scores may be the weights
     for path in paths_of(data.path):
         with suppress(RlhfError):  # `check_request` reports it
-            files = () if is_within(path, pending) else open_source(data, path).files
-            problems += [Problem("data.path", problem) for file in files if (problem := selection_problem(file))]
+            for file in () if is_within(path, pending) else open_source(data, path).files:
+                if problem := results_problem(data, path, file) or (selection_problem(file) if selects else None):
+                    problems.add("data.path", problem)
     return problems
 
 

@@ -12,6 +12,7 @@ from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.files import Stamps, stamp_files
 from rlhf_cli.common.presence import entries, is_dir, is_file
 from rlhf_cli.common.user_code.imports import Imports
+from rlhf_cli.data.read.annotations import PREFERENCE_FORMATS, with_rewrites
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.scored_runs import rows_to_imitate
 from rlhf_cli.data.read.sources import local_files, paths_of
@@ -30,7 +31,7 @@ MODEL_KINDS = ("model", "base", "checkpoints", "tokenizer")
 ORDER = ("model", "checkpoints", "tokenizer", "data", "reward", "template", "code", "file")
 TOKENIZER_PATTERNS = (*TOKENIZER_FILES, "merges.txt", "*.jinja")
 IMPORTED = " (imports "  # follows the option of a Python file in that of a module which it imports
-STORED_FIELDS = ("option", "kind", "path", "split")  # of an Input
+STORED_FIELDS = ("option", "kind", "path", "split", "is_imitated")  # of an Input
 
 
 class Input(NamedTuple):
@@ -40,12 +41,14 @@ class Input(NamedTuple):
         option: The option that names it, with the index if it is in a list. Unique within a run.
         kind: `base` is the base model of the adapter that the option names, and `checkpoints` those of its run.
         split: The split that is read, if it is data.
+        is_imitated: SFT reads it, and so takes the rewrites of an annotation run.
     """
 
     option: str
     kind: InputKind
     path: str
     split: str = ""
+    is_imitated: bool = False
 
     @property
     def place(self) -> Path:
@@ -141,7 +144,8 @@ def _inputs_of(option: str, names: Names, settings: Mapping[str, Any]) -> Iterat
             yield from _code(option, function.file)
     elif kind != "template" or str(value).endswith(TEMPLATE_EXTENSIONS):
         split = next(filter(None, map(section.get, names.splits)), "train") if kind == "data" else ""
-        yield from (Input(key, kind, path, split) for key, path in _paths(settings, option))
+        is_imitated = "row_format" in section and section["format"] not in PREFERENCE_FORMATS  # of a TextDataConfig
+        yield from (Input(key, kind, path, split, is_imitated) for key, path in _paths(settings, option))
 
 
 def _paths(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, str]]:
@@ -188,6 +192,7 @@ def files_of(named: Input) -> dict[str, Path]:
         except RlhfError, FileNotFoundError:  # it is gone, or it is a training run, whose samples come from its model
             return model_files(model_folder(named)) if named.run_dir else {}
         if is_run(place):  # SFT may read another of its files
+            paths = list(map(with_rewrites, paths)) if named.is_imitated else paths
             paths = list(dict.fromkeys([*paths, *map(rows_to_imitate, paths)]))
     return {f"{number}/{path.name}": path for number, path in enumerate(paths)}
 
@@ -255,7 +260,7 @@ def recorded_inputs(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Rec
     try:
         for entry in (manifest.get("made_from") or {}).get("inputs", []):
             files = {name: {**stamp, "digest": stamp["digest"]} for name, stamp in entry["files"].items()}
-            named = Input(*(entry[field] for field in STORED_FIELDS))
+            named = Input(**{field: entry[field] for field in STORED_FIELDS if field in entry})
             records[named.option] = RecordedInput(named, files)
     except (LookupError, TypeError, AttributeError) as error:
         raise ModelError(f"{run_dir / MANIFEST} is corrupt (its made_from: {error!r}){RERUN}") from None

@@ -32,7 +32,8 @@ def has_stale_results(run_dir: Path) -> bool:
     if not has_judgements(run_dir):
         return False
     is_current = read_object(run_dir / ANNOTATION).get("version", 1) >= ANNOTATION_VERSION
-    return not (is_current and is_file(run_dir / ALL_RESPONSES)) or have_judgements_changed(run_dir)
+    is_complete = all(is_file(run_dir / name) for name in (ALL_RESPONSES, *read_object(run_dir / DIGESTS)))
+    return not (is_current and is_complete) or have_judgements_changed(run_dir)
 
 
 def with_ties(means: Sequence[float]) -> list[float]:

@@ -33,6 +33,7 @@ JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the source of all its r
 ALL_RESPONSES = "all_responses.jsonl"  # beside it: each prompt with the responses of all policies, equal ones too
 ANNOTATION = "annotation.json"  # beside it: the metrics
 REWRITTEN = "rewritten.jsonl"  # beside it: the responses that raters wrote
+DEMONSTRATIONS = "demonstrations.jsonl"  # beside it: these, and the preferred responses of all other items
 EXPORT_RECORD = "export.json"  # in a run of export: its files are written and checked
 OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see training/run/out_of_memory.py
 LAST_MODEL = "last_model"  # in a run of rm whose result is an earlier step, and its entry in the manifest

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
-from rlhf_cli.common.files import read_object
+from rlhf_cli.common.files import read_object, read_rows
 from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import DataError
-from rlhf_cli.store.judgements import has_judgements, have_judgements_changed
-from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, JUDGEMENTS, REWRITTEN
+from rlhf_cli.options.schema.data import SourceConfig, TextDataConfig
+from rlhf_cli.store.judgements import has_judgements, have_judgements_changed, with_ties
+from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, DEMONSTRATIONS, JUDGEMENTS, REWRITTEN
 from rlhf_cli.store.manifest import read_manifest
 
 PREFERENCE_FORMATS = ("paired", "ranked")  # with these, SFT asks for the preferred responses of a run
+
+
+def imitates(data: SourceConfig) -> bool:
+    """Return whether SFT reads the data, and leaves the choice of a run's rows to us."""
+    return isinstance(data, TextDataConfig) and data.format not in PREFERENCE_FORMATS
 
 
 def only_rewrites(output: Path) -> Path | None:
@@ -21,20 +27,24 @@ def only_rewrites(output: Path) -> Path | None:
     return file if is_file(file) and not output.stat().st_size else None
 
 
-def rewrites_problems(paths: Sequence[str], format: str) -> Iterator[str]:
-    """Describe each entry of SFT's `data.path` that has rewrites and preferred responses, and names only the run."""
-    if format in PREFERENCE_FORMATS:
-        return
-    listed = [Path(path).expanduser().resolve() for path in paths]
-    for path, run_dir in zip(paths, listed, strict=True):
-        has_both = all(is_file(file) and file.stat().st_size for file in (run_dir / REWRITTEN, run_dir / COMPARISONS))
-        if has_both and has_judgements(run_dir) and run_dir / REWRITTEN not in listed:
-            rewritten = Path(path, REWRITTEN)
-            preferred = Path(path, COMPARISONS)
-            yield (
-                f"{path} has the raters' rewrites in {rewritten} and their preferred responses in {preferred}. Name"
-                f" the file to train on, or both: 'data.path=[{rewritten},{preferred}]'"
-            )
+def with_rewrites(output: Path) -> Path:
+    """Return the file that SFT reads for a run's output, in which any rewrites replace preferred responses."""
+    file = output.with_name(DEMONSTRATIONS)
+    return file if is_file(file) else output
+
+
+def results_problem(data: SourceConfig, path: str, file: Path) -> str | None:
+    """Describe the problem if an entry of `data.path` leads to stored comparisons that would give the wrong rows."""
+    run_dir = file.parent
+    if file.name != COMPARISONS or not has_judgements(run_dir):
+        return None
+    advice = "run its `rlhf annotate` command again"
+    if imitates(data) and Path(path).expanduser() == run_dir and is_file(run_dir / REWRITTEN):
+        return f"{run_dir} has rewrites, but lacks {DEMONSTRATIONS}; {advice}"
+    rated, _ = read_rows(file, lambda row: "scores" in row)
+    if any(with_ties(row["scores"]) != row["scores"] for row in rated):
+        return f"{file} has preferences between equally rated responses; {advice}"
+    return None
 
 
 def annotation_notes(file: Path) -> Iterator[str]:
@@ -44,7 +54,7 @@ def annotation_notes(file: Path) -> Iterator[str]:
         DataError: The run has ended, and the file is older than its judgements.
     """
     run_dir = file.parent
-    if file.name not in (COMPARISONS, REWRITTEN) or not has_judgements(run_dir):
+    if file.name not in (COMPARISONS, REWRITTEN, DEMONSTRATIONS) or not has_judgements(run_dir):
         return
     status = read_manifest(run_dir).get("status")
     if status != "running" and have_judgements_changed(run_dir):

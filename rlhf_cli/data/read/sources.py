@@ -23,7 +23,7 @@ from rlhf_cli.common.presence import exists, is_dir, is_file
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
-from rlhf_cli.data.read.annotations import PREFERENCE_FORMATS, annotation_notes, only_rewrites
+from rlhf_cli.data.read.annotations import annotation_notes, imitates, only_rewrites, with_rewrites
 from rlhf_cli.data.read.json_files import JsonLine, LazyRow, read_json
 from rlhf_cli.data.read.mapping import folded, mapped_rows, spelling, with_inner_fields
 from rlhf_cli.data.read.padding import TOOL_NAMES, padding_remover
@@ -34,11 +34,7 @@ from rlhf_cli.data.read.workbooks import read_workbook
 from rlhf_cli.data.rows import MAX_NESTING, TOOLS, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
-from rlhf_cli.options.schema.data import (
-    LearningSourceConfig,
-    TextDataConfig,
-    TokenSourceConfig,
-)
+from rlhf_cli.options.schema.data import LearningSourceConfig, TokenSourceConfig
 from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.judgements import has_judgements
 from rlhf_cli.store.layout import is_run
@@ -486,8 +482,7 @@ def _file_of_run(source: Source, run_dir: Path) -> Path:
         run = f"a run of `rlhf {manifest.get('stage')}` ({manifest.get('status')})" if manifest else "an unfinished run"
         stages = "`rlhf generate`, `evaluate`, `score` and `annotate`"
         raise DataError(f"{run_dir} is {run} and has no rows; only finished runs of {stages} do")
-    imitates = isinstance(source.data, TextDataConfig) and source.data.format not in PREFERENCE_FORMATS
-    return only_rewrites(file) or (rows_to_imitate(file) if imitates else file)
+    return only_rewrites(file) or (with_rewrites(rows_to_imitate(file)) if imitates(source.data) else file)
 
 
 # --- reading

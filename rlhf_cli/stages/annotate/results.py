@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import permutations
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,9 +22,9 @@ from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.parse.samples import endings_column
 from rlhf_cli.ops.ranking import correlation, pairwise_accuracy
 from rlhf_cli.stages.annotate.policies import preferred_policies, rated_policies
-from rlhf_cli.stages.annotate.study import Item, Judged, Line, Study
+from rlhf_cli.stages.annotate.study import Item, Judged, Line, ShownResponse, Study
 from rlhf_cli.store.judgements import TIE_DIGITS, save_results, with_ties
-from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, REWRITTEN
+from rlhf_cli.store.layout import ANNOTATION, COMPARISONS, DEMONSTRATIONS, REWRITTEN
 from rlhf_cli.store.upgrade import ANNOTATION_VERSION
 
 PREFERENCE = "preference"
@@ -40,7 +40,9 @@ def write_results(study: Study, run_dir: Path) -> dict[str, Any]:
     ]
     first = [entry for entry in judged if not entry.showing.again]
     comparisons = list((ranked_by_ratings if study.settings.mode == "rate" else preferred)(study, first))
-    rewritten = [rewrite_row(entry) for entry in judged if "rewritten" in entry.answer]
+    rewrites = first_rewrites(judged)
+    rewritten = [sft_row(entry, entry.answer["rewritten"]) for entry in rewrites]
+    demonstrations = rewritten + best_rows(comparisons, {entry.showing.item for entry in rewrites})
     annotation = {
         "version": ANNOTATION_VERSION,
         "mode": study.settings.mode,
@@ -55,8 +57,9 @@ def write_results(study: Study, run_dir: Path) -> dict[str, Any]:
         **beside_reward(study, first),
     }
     texts = {
-        COMPARISONS: json_lines(comparisons),
+        COMPARISONS: json_lines(comparison.row for comparison in comparisons),
         REWRITTEN: json_lines(rewritten) or None,
+        DEMONSTRATIONS: json_lines(demonstrations) if rewritten and comparisons else None,
         ANNOTATION: json.dumps(annotation, indent=2, ensure_ascii=False) + "\n",
     }
     save_results(run_dir, texts, study.content.hexdigest())
@@ -66,13 +69,21 @@ def write_results(study: Study, run_dir: Path) -> dict[str, Any]:
 # --- rows to learn from
 
 
-def preferred(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
+class Comparison(NamedTuple):
+    """A row for rm and dpo, and its best responses, each with the judgement of its item."""
+
+    row: Line
+    best: list[tuple[Judged, ShownResponse]]
+
+
+def preferred(study: Study, judged: Iterable[Judged]) -> Iterator[Comparison]:
     """A pair or a ranking for each judgement in which not all are equal."""
     for entry in judged:
         responses = entry.item.responses
         ranks = entry.answer["ranks"]
         if len(set(ranks)) == 1:
             continue
+        best = [(entry, response) for response, rank in zip(responses, ranks, strict=True) if rank == min(ranks)]
         said = {"rater": entry.rater} | ({"flags": entry.answer["flags"]} if "flags" in entry.answer else {})
         if study.settings.mode == "rank":  # whose format has a prompt, if only an empty one
             texts = [response.value for response in responses]
@@ -80,10 +91,11 @@ def preferred(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
         else:
             responses = responses if ranks == [1, 2] else responses[::-1]
             row = {"chosen": responses[0].value, "rejected": responses[1].value}
-        yield with_prompt(entry.item, row | endings_column([response.ending for response in responses]) | said)
+        endings = endings_column([response.ending for response in responses])
+        yield Comparison(with_prompt(entry.item, row | endings | said), best)
 
 
-def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
+def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Comparison]:
     """A ranking of each rater for each prompt to which they have rated several responses."""
     groups: defaultdict[tuple[str, str], list[Judged]] = defaultdict(list)
     for entry in judged:
@@ -94,13 +106,35 @@ def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
         if len(set(worths)) > 1:
             texts = [entry.item.responses[0].value for entry in group]
             endings = endings_column([entry.item.responses[0].ending for entry in group])
-            yield with_prompt(group[0].item, {"responses": texts, "scores": worths, **endings, "rater": rater})
+            row = with_prompt(group[0].item, {"responses": texts, "scores": worths, **endings, "rater": rater})
+            best = [entry for entry, value in zip(group, worths, strict=True) if value == max(worths)]
+            yield Comparison(row, [(entry, entry.item.responses[0]) for entry in best])
 
 
-def rewrite_row(entry: Judged) -> Line:
-    """The response that a rater wrote, as a row for SFT. Without a prompt it is plain text."""
+def first_rewrites(judged: Iterable[Judged]) -> list[Judged]:
+    """Each rater's first judgement of an item that has a rewrite."""
+    first: dict[tuple[str, int], Judged] = {}
+    for entry in judged:
+        if "rewritten" in entry.answer:
+            first.setdefault((entry.rater, entry.showing.item), entry)
+    return list(first.values())
+
+
+def best_rows(comparisons: Iterable[Comparison], rewritten_items: Container[int]) -> list[Line]:
+    """The first finished best response of each comparison, as SFT chooses it, unless its item has a rewrite."""
+    rows = []
+    for comparison in comparisons:
+        finished = [(entry, response) for entry, response in comparison.best if response.ending is None]
+        if finished and not any(entry.showing.item in rewritten_items for entry, _ in comparison.best):
+            entry, response = finished[0]
+            rows.append(sft_row(entry, response.value))
+    return rows
+
+
+def sft_row(entry: Judged, response: str | list[Line]) -> Line:
+    """A response to the judged prompt. Without a prompt it is plain text."""
     column = "text" if entry.item.prompt is None else "response"
-    return with_prompt(entry.item, {column: entry.answer["rewritten"], "rater": entry.rater})
+    return with_prompt(entry.item, {column: response, "rater": entry.rater})
 
 
 def with_prompt(item: Item, row: Line) -> Line:

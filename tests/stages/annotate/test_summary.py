@@ -9,6 +9,7 @@ pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
 from rlhf_cli.config.checks import check_new_run
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.data.parse.formats import skip_reason, to_training
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import TextRow
@@ -86,28 +87,47 @@ def test_a_run_that_failed_after_its_last_judgement_finishes(raters):
     assert (read_manifest(Path("labels"))["status"], len(raters.saved), len(read("rm"))) == ("complete", 2, 2)
 
 
-def test_sft_must_choose_between_rewrites_and_preferred_responses(raters):
-    write_responses("a", "b")
-    raters.annotate(*COMMAND)
-    assert len(read("sft")) == 2
-    assert "rewritten" not in raters.printed
-    assert not problems()
-    rewrite(raters, "Mine.")
+def trained_on(*words):
+    """The prompt and the response of each row that SFT does not skip."""
+    kept = [to_training(row) for row in read("sft", *words) if not skip_reason(row)]
+    return sorted(tuple(message.content for message in row.messages) for row in kept)
+
+
+@pytest.mark.parametrize("mode", ["compare", "rank"])
+def test_sft_takes_the_rewrite_of_an_item_or_else_its_preferred_response(raters, mode):
+    lines = [{"prompt": f"q{i}", "response": text} for i in range(3) for text in ("x", "xx")]
+    write_rows(Path("responses.jsonl"), [*lines[:-1], lines[-1] | {"ending": "length"}])
+    words = (f"annotate.mode={mode}", "annotate.raters=[one,two]", "annotate.share=1")
+    raters.annotate(*COMMAND, *words)
+    preferred = [("q0", "xx")] * 2 + [("q1", "xx")] * 2
+    assert trained_on() == preferred
+    first, *others = sorted(rows(JUDGEMENTS), key=lambda line: line["item"])
+    repeat = first | {"id": "repeat", "again": True, "answer": first["answer"] | {"rewritten": "Mine again."}}
+    write_rows(JUDGEMENTS, [first, *others, repeat])
+    rewrite(raters, "Mine.", *words)
     assert "rewritten responses: 1" in raters.printed
-    assert "labels/rewritten.jsonl" in raters.printed
+    assert not problems()
+    assert trained_on() == [("q0", "Mine."), *preferred[2:]]
+    assert trained_on("data.path=labels/rewritten.jsonl") == [("q0", "Mine.")]
+    assert trained_on("data.path=labels/comparisons.jsonl") == preferred
+    assert trained_on(f"data.format={'paired' if mode == 'compare' else 'ranked'}") == preferred
+    assert len(read("rm")) == 6
+
+    Path("labels/demonstrations.jsonl").unlink()
     (problem,) = problems()
-    both = "data.path=[labels/rewritten.jsonl,labels/comparisons.jsonl]"
-    assert both in problem
-    assert len(read("sft")) == 2, "a started run keeps its rows"
-    for words, num_rows in {
-        both: 3,
-        "data.path=[labels,labels/rewritten.jsonl]": 3,
-        "data.path=labels/rewritten.jsonl": 1,
-        "data.path=labels/comparisons.jsonl": 2,
-        "data.format=paired": 2,
-    }.items():
-        assert (problems(words), len(read("sft", words))) == ([], num_rows)
-    assert len(read("rm")) == 2
+    assert "rlhf annotate" in problem
+    raters.annotate(*COMMAND, *words)
+    assert trained_on() == [("q0", "Mine."), *preferred[2:]]
+
+
+def test_a_rewrite_replaces_only_the_rated_response_that_it_was_written_for(raters):
+    write_responses("a", "b")
+    raters.annotate(*COMMAND, "annotate.mode=rate")
+    lines = sorted(rows(JUDGEMENTS), key=lambda line: line["item"])
+    lines[3]["answer"]["rewritten"] = "For the best."
+    write_rows(JUDGEMENTS, lines)
+    rewrite(raters, "For the worst.", "annotate.mode=rate")
+    assert trained_on() == [("q0", "For the worst."), ("q0", "xx"), ("q1", "For the best.")]
 
 
 def test_a_rewrite_without_a_prompt_is_plain_text(raters):
@@ -120,14 +140,14 @@ def test_a_rewrite_without_a_prompt_is_plain_text(raters):
     assert row.text == "Mine."
 
 
-@pytest.mark.parametrize("has_comparisons", [True, False])
-def test_another_rewrite_outdates_only_the_runs_that_read_it(raters, has_comparisons):
+@pytest.mark.parametrize(("stage", "has_comparisons"), [("sft", True), ("sft", False), ("rm", True)])
+def test_another_rewrite_outdates_only_the_runs_that_read_it(raters, stage, has_comparisons):
     words = [] if has_comparisons else ["annotate.mode=rate"]
     write_responses(*"ab"[: 1 + has_comparisons])
     raters.annotate(*COMMAND, *words)
     rewrite(raters, "Mine.", *words)
-    manifest = {"made_from": as_entry(Path("later"), record_inputs(reader("sft").values, {}), {})}
+    manifest = {"made_from": as_entry(Path("later"), record_inputs(reader(stage).values, {}), {})}
     named, files = recorded_inputs(Path("later"), manifest)["data.path"]
     assert not differs("data", files, current_stamps(named, {}))
     rewrite(raters, "Corrected.", *words)
-    assert differs("data", files, current_stamps(named, {})) != has_comparisons
+    assert differs("data", files, current_stamps(named, {})) == (stage == "sft")
