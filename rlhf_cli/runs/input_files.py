@@ -144,7 +144,8 @@ def _inputs_of(option: str, names: Names, settings: Mapping[str, Any]) -> Iterat
             yield from _code(option, function.file)
     elif kind != "template" or str(value).endswith(TEMPLATE_EXTENSIONS):
         split = next(filter(None, map(section.get, names.splits)), "train") if kind == "data" else ""
-        is_imitated = "row_format" in section and section["format"] not in PREFERENCE_FORMATS  # of a TextDataConfig
+        is_text = kind == "data" and "row_format" in section  # only a TextDataConfig has that option
+        is_imitated = is_text and section["format"] not in PREFERENCE_FORMATS
         yield from (Input(key, kind, path, split, is_imitated) for key, path in _paths(settings, option))
 
 
