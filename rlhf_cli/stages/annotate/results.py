@@ -19,7 +19,8 @@ import numpy as np
 
 from rlhf_cli.common.files import json_lines
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
-from rlhf_cli.data.parse.samples import endings_column
+from rlhf_cli.data.parse.samples import ENDING, endings_column
+from rlhf_cli.data.rows import PROMPT_ROW
 from rlhf_cli.ops.ranking import correlation, pairwise_accuracy
 from rlhf_cli.stages.annotate.policies import preferred_policies, rated_policies
 from rlhf_cli.stages.annotate.study import Item, Judged, Line, ShownResponse, Study
@@ -42,7 +43,7 @@ def write_results(study: Study, run_dir: Path) -> dict[str, Any]:
     comparisons = list((ranked_by_ratings if study.settings.mode == "rate" else preferred)(study, first))
     rewrites = first_rewrites(judged)
     rewritten = [sft_row(entry, entry.answer["rewritten"]) for entry in rewrites]
-    demonstrations = rewritten + best_rows(comparisons, {entry.showing.item for entry in rewrites})
+    demonstrations = [*rewritten, *best_rows(comparisons, {entry.showing.item for entry in rewrites})]
     annotation = {
         "version": ANNOTATION_VERSION,
         "mode": study.settings.mode,
@@ -120,15 +121,16 @@ def first_rewrites(judged: Iterable[Judged]) -> list[Judged]:
     return list(first.values())
 
 
-def best_rows(comparisons: Iterable[Comparison], rewritten_items: Container[int]) -> list[Line]:
-    """The first finished best response of each comparison, as SFT chooses it, unless its item has a rewrite."""
-    rows = []
+def best_rows(comparisons: Iterable[Comparison], rewritten_items: Container[int]) -> Iterator[Line]:
+    """The best response of each comparison, as SFT chooses it, unless its item has a rewrite.
+
+    An unfinished one has the columns of a generated response, so that SFT counts it as skipped.
+    """
     for comparison in comparisons:
-        finished = [(entry, response) for entry, response in comparison.best if response.ending is None]
-        if finished and not any(entry.showing.item in rewritten_items for entry, _ in comparison.best):
-            entry, response = finished[0]
-            rows.append(sft_row(entry, response.value))
-    return rows
+        if not any(entry.showing.item in rewritten_items for entry, _ in comparison.best):
+            entry, response = min(comparison.best, key=lambda best: best[1].ending is not None)
+            ending = {ENDING: response.ending, PROMPT_ROW: None} if response.ending else {}
+            yield sft_row(entry, response.value) | ending
 
 
 def sft_row(entry: Judged, response: str | list[Line]) -> Line:

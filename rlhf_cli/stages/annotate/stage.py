@@ -27,7 +27,7 @@ from rlhf_cli.stages.annotate.results import write_results
 from rlhf_cli.stages.annotate.server import serve
 from rlhf_cli.stages.annotate.study import ITEMS, Study
 from rlhf_cli.store.judgements import has_judgements
-from rlhf_cli.store.layout import ALL_RESPONSES, ANNOTATION, COMPARISONS, JUDGEMENTS, REWRITTEN
+from rlhf_cli.store.layout import ALL_RESPONSES, ANNOTATION, COMPARISONS, DEMONSTRATIONS, JUDGEMENTS, REWRITTEN
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.store.status import Status
 
@@ -50,7 +50,7 @@ def run(config: AnnotateConfig, run_dir: Path, process: RankProcess) -> None:
             display.grid(part)
     for line in found.remarks:
         display.say(line)
-    files = [run_dir / name for name in (COMPARISONS, REWRITTEN, ANNOTATION)]
+    files = [run_dir / name for name in (COMPARISONS, REWRITTEN, DEMONSTRATIONS, ANNOTATION)]
     display.say(", ".join(str(file) for file in files if is_file(file)))
     status: Status = "complete" if study.is_complete else "interrupted"
     metrics: dict[str, Any] = {name: annotation[name] for name in ("judgements", "comparisons")}

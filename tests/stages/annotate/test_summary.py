@@ -93,10 +93,10 @@ def trained_on(*words):
     return sorted(tuple(message.content for message in row.messages) for row in kept)
 
 
-@pytest.mark.parametrize("mode", ["compare", "rank"])
-def test_sft_takes_the_rewrite_of_an_item_or_else_its_preferred_response(raters, mode):
+@pytest.mark.parametrize(("mode", "ending"), [("compare", "length"), ("rank", "turns")])
+def test_sft_takes_the_rewrite_of_an_item_or_else_its_preferred_response(raters, mode, ending):
     lines = [{"prompt": f"q{i}", "response": text} for i in range(3) for text in ("x", "xx")]
-    write_rows(Path("responses.jsonl"), [*lines[:-1], lines[-1] | {"ending": "length"}])
+    write_rows(Path("responses.jsonl"), [*lines[:-1], lines[-1] | {"ending": ending, "prompt_row": 2}])
     words = (f"annotate.mode={mode}", "annotate.raters=[one,two]", "annotate.share=1")
     raters.annotate(*COMMAND, *words)
     preferred = [("q0", "xx")] * 2 + [("q1", "xx")] * 2
@@ -108,6 +108,8 @@ def test_sft_takes_the_rewrite_of_an_item_or_else_its_preferred_response(raters,
     assert "rewritten responses: 1" in raters.printed
     assert not problems()
     assert trained_on() == [("q0", "Mine."), *preferred[2:]]
+    assert [reason for row in read("sft") if (reason := skip_reason(row))] == ["unfinished response"] * 2
+    assert "labels/demonstrations.jsonl" in raters.printed
     assert trained_on("data.path=labels/rewritten.jsonl") == [("q0", "Mine.")]
     assert trained_on("data.path=labels/comparisons.jsonl") == preferred
     assert trained_on(f"data.format={'paired' if mode == 'compare' else 'ranked'}") == preferred
