@@ -133,7 +133,7 @@ async function refresh() {
   const numBefore = numInputs;
   const {value} = await attempt("next");
   if (!value || numInputs !== numBefore || JSON.stringify(value) === JSON.stringify(state)) return;
-  if (value.showing?.ticket === state.showing?.ticket) update(value);
+  if (value.showing && value.showing.ticket === state.showing?.ticket) update(value);
   else show(value);
 }
 

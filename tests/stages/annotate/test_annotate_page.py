@@ -245,6 +245,16 @@ def test_enter_presses_what_has_the_focus_and_submitting_ends_the_page(browser: 
         assert "submit" not in browser.text().lower()
 
 
+def test_a_page_catches_up_with_a_submission_from_another_window(browser: Browser, tmp_path: Path) -> None:
+    study = make_study(tmp_path, PAIRS[:1], raters=["me", "other"], share=1.0)
+    with browser.shown(study, tmp_path) as address:
+        browser.press("2")
+        browser.wait("All done")
+        assert ask(address, "finish", {}).status == 200
+        browser.driver.execute_script("dispatchEvent(new Event('focus'))")
+        browser.wait("Thank you")
+
+
 @pytest.mark.exhaustive
 def test_submitting_waits_for_a_server_that_is_away(browser: Browser, tmp_path: Path) -> None:
     study = make_study(tmp_path, PAIRS[:1])
