@@ -81,14 +81,12 @@ MIGRATION = {PACKAGE / "store/upgrade.py", PACKAGE / "runs/upgrade.py"}
 
 
 def test_only_the_migration_names_an_earlier_release():
-    """An annotation also recovers the results of its stored judgements."""
     numbers = "|".join(map(re.escape, RELEASES))
     pattern = re.compile(
         rf"(?<![\d.])({numbers})(?!\.?\d)|release 0\.\d|(early|earlier|older)[ _]release", re.IGNORECASE
     )
     found = {path for path in PACKAGE.rglob("*.py") if pattern.search(path.read_text(encoding="utf-8"))}
-    allowed = {PACKAGE / "__init__.py", PACKAGE / "stages/annotate/items.py", PACKAGE / "store/judgements.py"}
-    assert found - allowed == MIGRATION
+    assert found - {PACKAGE / "__init__.py"} == MIGRATION
 
 
 def test_only_the_migration_asks_which_release_made_a_run():
