@@ -27,7 +27,7 @@ from rlhf_cli.common.files import write_text
 TARGET = Path(__file__).resolve().with_name("tested-versions.txt")
 SECOND_PART = "# Everything else"  # scripts/setup.sh cuts the file here
 # Each build of torch pins its own GPU libraries.
-NOT_LOCKED = re.compile(r"rlhf-cli|pip|(pytorch-)?triton(-.+)?|nvidia-.+|cuda-.+")
+NOT_LOCKED = re.compile(r"rlhf-cli|pip|uv|(pytorch-)?triton(-.+)?|nvidia-.+|cuda-.+")
 
 
 def lock(previous: str, installed: Mapping[str, str]) -> str:

@@ -36,9 +36,26 @@ activate_environment() {
     source "$1/bin/activate"
 }
 
+install_with_pip() {
+    local packages
+    python -m pip install --quiet --disable-pip-version-check --no-compile "$@" || return
+    # pip would compile on one core, and the packages' own tests too. Like pip, ignore files that do not compile.
+    packages="$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+    python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' "$packages" || true
+}
+
+install_with_uv() {
+    python -m pip install --quiet --disable-pip-version-check uv && python -m uv pip install --quiet "$@"
+}
+
+# pip knows the user's index, and sees a torch outside the environment. .ci/run replaces this function.
+install_packages() {
+    install_with_pip "$@"
+}
+
 # setup EXTRA...   installs the package from this checkout with the named extras, unless that is done already.
 setup() {
-    local root extras stamp want versions packages torch missing earlier
+    local root extras stamp want versions torch missing earlier
     [[ "$(uname -s)" == Linux ]] ||
         { echo "error: rlhf runs only on Linux, and this is $(uname -s); use a Linux host, a container or WSL 2" >&2; return 2; }
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
@@ -70,11 +87,7 @@ setup() {
                     sed -i "s/^torch==.*/${torch##* }/" "$versions"
                 fi
             fi
-            python -m pip install --quiet --disable-pip-version-check --no-compile -c "$versions" \
-                -e "$root${extras:+[$extras]}" || return 1
-            # pip would compile on one core, and the packages' own tests too. Like pip, ignore files that do not compile.
-            packages="$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
-            python -W ignore -m compileall -qq -j 0 -x 'site-packages/.*/tests/' "$packages" || true
+            install_packages -c "$versions" -e "$root${extras:+[$extras]}" || return 1
             earlier="$(grep -s "^$want " "$stamp" || true)"
             { echo "$earlier"; echo "$want base"; for e in "$@"; do echo "$want $e"; done; } > "$stamp"
             break
@@ -105,7 +118,6 @@ setup_latest() {
     local root
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
     activate_environment "$root/.venv-latest" --isolated || return
-    python -m pip install --quiet --disable-pip-version-check uv || return 1
-    uv pip install --quiet --upgrade --compile-bytecode -e "${root}[test,test-environments,test-cuda]" || return 1
+    install_with_uv --upgrade --compile-bytecode -e "${root}[test,test-environments,test-cuda]" || return 1
     uv pip freeze --quiet | grep -E '^(torch|transformers|peft|deepspeed)=='
 }
