@@ -6,6 +6,7 @@
 #   scripts/release_check.sh ranks           100 random runs on several ranks, each compared with one rank
 #   scripts/release_check.sh cuda            scripts/test.sh --cuda
 #   scripts/release_check.sh latest          all but the heavy tests, and five stages on the null device, unlocked
+#   scripts/release_check.sh python3.15      the tests of scripts/test.sh on Python 3.15
 #   scripts/release_check.sh vllm -k agent   the tests with real vLLM; further arguments go to pytest
 #
 # vLLM is installed into $RLHF_VLLM, or ~/.cache/rlhf/vllm, unless it is there already.
@@ -14,15 +15,15 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 parts=()
 while [[ $# -gt 0 && "$1" != -* ]]; do
-    [[ "$1" =~ ^(exhaustive|ranks|cuda|latest|vllm)$ ]] ||
-        { echo "error: unknown part '$1'; allowed: exhaustive, ranks, cuda, latest, vllm" >&2; exit 2; }
+    [[ "$1" =~ ^(exhaustive|ranks|cuda|latest|python3\.15|vllm)$ ]] ||
+        { echo "error: unknown part '$1'; allowed: exhaustive, ranks, cuda, latest, python3.15, vllm" >&2; exit 2; }
     parts+=("$1")
     shift
 done
-[[ ${#parts[@]} -gt 0 ]] || parts=(exhaustive ranks cuda latest vllm)
+[[ ${#parts[@]} -gt 0 ]] || parts=(exhaustive ranks cuda latest python3.15 vllm)
 
 source scripts/setup.sh
-[[ "${parts[*]}" == latest ]] || setup test test-environments
+[[ "${parts[*]}" =~ ^(latest|python3\.15)$ ]] || setup test test-environments
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
 in_parallel=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
 
@@ -53,6 +54,11 @@ check_latest() {
     run_tests latest "${in_parallel[@]}" -m 'not exhaustive and (core or not heavy) and not vllm' "$@" || status=$?
     run_tests latest_cuda python -m pytest tests/cuda/test_chain.py "$@" || status=$?
     return "$status"
+}
+
+check_python3.15() {
+    activate_python 3.15 || return
+    run_tests python3.15 bash scripts/test.sh "$@"
 }
 
 check_vllm() {

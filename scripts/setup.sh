@@ -17,13 +17,13 @@ find_python() {
     return 2
 }
 
-# activate_environment DIRECTORY [--isolated]   creates the environment if needed. Unless it is isolated, it uses a
-# torch that is installed already (in a GPU image, say) instead of a second one.
+# activate_environment DIRECTORY [--isolated [PYTHON]]   creates the environment if needed. Unless it is isolated, it
+# uses a torch that is installed already (in a GPU image, say) instead of a second one.
 activate_environment() {
     local python options=(--clear)
     # activate is what venv writes last: without it an earlier start was interrupted, and --clear starts again.
     if [[ ! -x "$1/bin/python" || ! -f "$1/bin/activate" ]]; then
-        python="$(find_python)" || return
+        python="${3:-$(find_python)}" || return
         "$python" -c 'import ensurepip' 2>/dev/null ||
             { echo "error: $python cannot create environments; on Debian or Ubuntu, install its package for venv" >&2; return 2; }
         echo "creating $1"
@@ -120,4 +120,13 @@ setup_latest() {
     activate_environment "$root/.venv-latest" --isolated || return
     install_with_uv --upgrade --compile-bytecode -e "${root}[test,test-environments,test-cuda]" || return 1
     uv pip freeze --quiet | grep -E '^(torch|transformers|peft|deepspeed)=='
+}
+
+# activate_python VERSION   activates .venv-VERSION, an environment of that Python.
+activate_python() {
+    local root
+    root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
+    is_new_enough "python$1" || { echo "error: python$1 is not on the PATH" >&2; return 2; }
+    activate_environment "$root/.venv-$1" --isolated "python$1" || return
+    python --version
 }
