@@ -17,6 +17,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.launch.job import checked
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.training.plan import fit
 from tests.support import ROOT
 from tests.support.dry_run_inputs import adapter_only, write_model
 from tests.support.published_models import GEMMA4_E2B, QWEN3_5_4B
@@ -127,6 +128,11 @@ def test_every_recipe_has_a_case() -> None:
     "dpo/gemma4",
     "grpo/sums_smollm2",
     "grpo/gsm8k_gemma4",
+    "sft/hh_rlhf_llama_13b",
+    "sft/qwen3_8b",
+    "raft/qwen3_8b",
+    "grpo/qwen3_8b_lora",
+    "grpo/qwen3_32b_lora",
 )
 def test_every_recipe_passes_its_dry_run_and_fits_what_its_head_claims(
     recipe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -138,6 +144,10 @@ def test_every_recipe_passes_its_dry_run_and_fits_what_its_head_claims(
     ranks = int(claim[1] or 1) if claim else 1
     monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: claim is not None)  # plan for the named hardware
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)  # which would ask the driver for every estimate
+    if claim:  # each further size is a search of its own
+        sizes = [size for size in fit.PLANNED_GPUS if size in (int(claim[2]) * 2**30, fit.PLANNED_GPUS[-1])]
+        monkeypatch.setattr(fit, "PLANNED_GPUS", sizes)
     monkeypatch.chdir(tmp_path if case.data else ROOT)
     overrides = [f"conf={name}", *case.words]
     if case.model is not None:
