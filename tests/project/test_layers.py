@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -54,10 +55,17 @@ def may_import(importer, target) -> bool:
     return mine == theirs or HEIGHT[theirs] < HEIGHT[mine]
 
 
+@cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    """The imports and constants of a file. Parsing the package takes seconds."""
+    nodes = ast.walk(ast.parse(path.read_bytes()))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom | ast.Constant)]
+
+
 def imported(path: Path) -> set[str]:
     """Modules of ours, without the package's name; `import x` as well as `from x import y`."""
     found = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes_of(path):
         if isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: relative import"
             found |= {f"{node.module}.{alias.name}" for alias in node.names}
@@ -95,8 +103,7 @@ def test_only_the_migration_asks_which_release_made_a_run():
     names = {"started_by", "versions.rlhf-cli", __version__, *RELEASES}
     found = {}
     for path in set(PACKAGE.rglob("*.py")) - {PACKAGE / "store/upgrade.py"}:
-        nodes = ast.walk(ast.parse(path.read_bytes()))
-        if used := {node.value for node in nodes if isinstance(node, ast.Constant)} & names:
+        if used := {node.value for node in nodes_of(path) if isinstance(node, ast.Constant)} & names:
             found[str(path.relative_to(PACKAGE))] = used
         private = [name for name in imported(path) if name.startswith("rlhf_cli.store.upgrade._")]
         assert not private, path
