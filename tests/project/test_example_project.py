@@ -47,14 +47,6 @@ def run_script(tmp_path, quick_rank):
 
 
 @pytest.mark.slow
-def test_the_script_trains_five_stages(run_script, capsys):
-    run_script()
-    capsys.readouterr()
-    assert main(["status"]) == 0
-    assert capsys.readouterr().out.count(" complete ") == len(RUNS)
-
-
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_changed_option_repeats_exactly_the_stages_that_depend_on_it(run_script, capsys):
     first = run_script()

@@ -66,6 +66,8 @@ def test_a_finished_chain_ends_with_its_results_its_models_and_a_command_that_wo
     assert command[:4] == ["rlhf", "evaluate", "conf=conf/chain.yaml", "resume=redo"]
     assert main([*command[1:], "--cfg=job"]) == 0
     assert "runs/tiny/raft" in capsys.readouterr().out
+    assert main(["status"]) == 0
+    assert capsys.readouterr().out.count(" complete ") == len(CHAIN)
 
 
 @pytest.mark.slow
