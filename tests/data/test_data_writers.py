@@ -79,6 +79,21 @@ def exports(name, rows, jsonl):
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
+@pytest.mark.exhaustive_cases(
+    "pair of conv*",
+    "pair of objects",
+    "lmflow",
+    "scores",
+    "gemini preference",
+    "bedrock preference",
+    "swift for sft",
+    "swift with two*",
+    "pair with a response",
+    "other name",
+    "response a*",
+    "palm",
+    "completion",
+)
 def test_every_writer_gives_the_tokens_of_jsonl(tmp_path, name):
     rows, stages = LAYOUTS[name]
     jsonl = save(tmp_path / "rows.jsonl", rows * 2)

@@ -204,7 +204,7 @@ def check_reward_model(folder, run_dir, case):
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: "-".join(case.values()))
-@pytest.mark.exhaustive_cases("raft-no_bos-*", "ppo-bos-*")
+@pytest.mark.exhaustive_cases("raft-no_bos-*", "ppo-bos-*", "sft-no_bos-hh-*", "rm-no_bos-chatml-*")
 def test_a_saved_model_behaves_as_in_its_run(case, tmp_path, run_on_ranks, monkeypatch):
     write_base(tmp_path / "models/base", case)
     project = Project(tmp_path, run_on_ranks)

@@ -59,10 +59,11 @@ class Case(NamedTuple):
             ranks = select(self.config, self.samples, self.by_source, zeros, zeros).ranks
             return (-ranks.double()).where(ranks > 0, -math.inf)
         mask = torch.ones(len(zeros), 1, dtype=torch.bool)
-        rewards = token_rewards(self.scores().score, *[zeros[:, None].double()] * 2, mask, 0.0)
+        scores = self.scores()
+        rewards = token_rewards(scores.score, *[zeros[:, None].double()] * 2, mask, 0.0)
         values = torch.zeros_like(rewards) if self.config.ppo.has_critic else None
         groups = torch.tensor([sample.group for sample in self.samples])
-        return AdvantageEstimator(self.config.ppo)(rewards, self.scores().task_score, values, mask, groups)[0][:, 0]
+        return AdvantageEstimator(self.config.ppo)(rewards, scores.task_score, values, mask, groups)[0][:, 0]
 
     def only(self, rows):
         by_source = {name: values[rows] for name, values in self.by_source.items()}
@@ -131,13 +132,15 @@ def test_an_unscored_response_changes_no_statistic(method, data):
     assert is_unscored[is_plain].tolist() == torch.stack(weighted).isnan().all(0)[is_plain].tolist()
     known = (~is_unscored).nonzero()[:, 0].tolist()
     without = case.only(known)
-    assert without.scores().moments == scores.moments
-    assert without.scores().score.tolist() == scores.score[known].tolist()
-    assert without.advantages().tolist() == pytest.approx(case.advantages()[known].tolist())
-    assert (case.advantages()[is_unscored] == (-math.inf if method == "raft" else 0)).all()
+    remaining, advantages = without.scores(), case.advantages()
+    assert remaining.moments == scores.moments
+    assert remaining.score.tolist() == scores.score[known].tolist()
+    assert without.advantages().tolist() == pytest.approx(advantages[known].tolist())
+    assert (advantages[is_unscored] == (-math.inf if method == "raft" else 0)).all()
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.exhaustive_cases("rloo")
 @examples
 @given(data=st.data())
 def test_training_and_evaluation_order_two_responses_alike(method, data):
@@ -159,6 +162,7 @@ def test_training_and_evaluation_order_two_responses_alike(method, data):
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.exhaustive_cases("rloo")
 @examples
 @given(data=st.data())
 def test_a_worse_response_changes_no_other_lead(method, data):

@@ -95,6 +95,9 @@ def draw_rows(chance):
 
 @pytest.mark.parametrize("split", ["percentage", "mixture", "auto", "named"])
 @pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.exhaustive_cases(
+    "dpo-percentage", "dpo-mixture", "dpo-named", "kto-percentage", "kto-mixture", "rm-percentage", "sft-percentage"
+)
 def test_training_loses_only_the_split_and_no_evaluated_row_is_trained(stage, split, sides):
     for seed in range(4):
         chance = random.Random(f"{stage} {split} {seed}")
@@ -166,6 +169,7 @@ TOPICS = {
 
 @pytest.mark.parametrize("stage", ["sft", "rm", "rl"])
 @pytest.mark.parametrize("topics", TOPICS)
+@pytest.mark.exhaustive_cases("list-r?", "nested-r?", "absent-r?", "small*-r?")
 def test_only_a_file_that_is_sorted_by_any_column_is_sampled(stage, topics, prepare):
     def row(number):
         return as_row(stage, f"q{number}", f"a{number}") | {"id": number, "source": "mine", **TOPICS[topics](number)}
