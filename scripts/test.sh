@@ -53,7 +53,7 @@ run_with_types_and_manual() {
     local status=0 mypy_pid
     # The manual as a site, which fails on a broken link or anchor.
     zensical build --strict --clean
-    # Without its cache, mypy takes over a minute of one core, so it runs beside the tests. Its report comes last.
+    # Without its cache, mypy takes minutes of one core, so it runs beside the tests. Its report comes last.
     mypy_report="$(mktemp)"
     trap 'rm -f "$mypy_report"' EXIT
     mypy >"$mypy_report" 2>&1 &
