@@ -44,11 +44,12 @@ class Parts(NamedTuple):
 
 
 class Stretch(NamedTuple):
-    """A reasoning block without its marks, or a text outside the blocks."""
+    """A reasoning block, or a text outside the blocks. `text` is without the marks `opening` and `closing`."""
 
     text: str
     is_reasoning: bool = False
-    is_unclosed: bool = False
+    opening: str = ""
+    closing: str = ""
 
 
 def split_reasoning(response: str) -> Parts:
@@ -71,7 +72,7 @@ def split_reasoning(response: str) -> Parts:
 
 
 def stretches(response: str) -> list[Stretch]:
-    """The reasoning blocks of a response and the texts around them, in order. Only the marks are omitted."""
+    """The reasoning blocks of a response and the texts around them, in order."""
     if not ANY_MARK.search(response):
         return [Stretch(response)]
     found = []
@@ -80,13 +81,13 @@ def stretches(response: str) -> list[Stretch]:
     while mark := MARK_OR_DATA.search(response, position):
         position = mark.end()
         if mark["closing"]:
-            found.append(Stretch(response[start : mark.start()], is_reasoning=True))
+            found.append(Stretch(response[start : mark.start()], is_reasoning=True, closing=mark[0]))
             start = position
         elif mark["opening"]:
             found.append(Stretch(response[start : mark.start()]))
             closing = CLOSINGS[mark["opening"]].search(response, position)
             thought = response[position : closing.start() if closing else None]
-            found.append(Stretch(thought, is_reasoning=True, is_unclosed=closing is None))
+            found.append(Stretch(thought, is_reasoning=True, opening=mark[0], closing=closing[0] if closing else ""))
             position = closing.end() if closing else len(response)
             start = position
     return [*found, Stretch(response[start:])]

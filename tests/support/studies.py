@@ -89,7 +89,9 @@ def draft(state: Any, changes: dict[str, Any]) -> dict[str, Any]:
 
 def raw_text(rendered: str) -> str:
     """The text of a rendered prompt or response."""
-    return html.unescape("".join(re.findall(r'class="raw"[^>]*>(.*?)</div>', rendered, re.DOTALL)))
+    return html.unescape(
+        "".join(re.split(r'<summary>.*?</summary>|<(?:p|span) class="(?:empty|label)[^<]*|<[^>]*>', rendered))
+    )
 
 
 def judge_all(address: str) -> None:

@@ -16,6 +16,7 @@ from rlhf_cli.commands.browse.files import Unit, response_files
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING, View
 from rlhf_cli.errors import ConfigError, Problem, RunFailed, visible
 from rlhf_cli.reporting.analysis.stored import StoredResponse, response_of, stored_prompt, stream_responses
+from rlhf_cli.reporting.conversation.prose import shown_text
 from rlhf_cli.reporting.conversation.turns import Turn, read_turns
 
 RESPONSES_PER_PAGE = 96
@@ -301,7 +302,7 @@ def _widened(limit: str, direction: int) -> float:
 
 def _searchable(turns: Sequence[Turn]) -> bytes:
     parts = (part for turn in turns for part in turn.parts)
-    return _folded("\n".join(Path(part.text).name if part.kind == "image" else part.text for part in parts))
+    return _folded(shown_text("\n".join(Path(part.text).name if part.kind == "image" else part.text for part in parts)))
 
 
 def _folded(text: str) -> bytes:

@@ -1,6 +1,6 @@
 """One view of a conversation, for the annotation page, the report and `rlhf browse`.
 
-turns.py reads stored messages, prose.py renders Markdown, and render.py joins them into HTML. A page includes
+turns.py reads stored messages, prose.py styles a text, and render.py joins them into HTML. A page includes
 `stylesheet()` and `script()`, which assets.py describes.
 """
 

@@ -1,8 +1,8 @@
 """The stylesheet and the script that a page with conversations includes.
 
 The page defines the colors `--faint`, `--rule`, `--shade` and `--ground`. Where it sets `--conversation-height`, a
-longer conversation gets a button that expands it. The key R, and any button of the class `raw-switch`, switch all
-conversations to their raw text. Conversations that are added to the page later behave the same.
+longer conversation gets a button that expands it. Conversations that are added to the page later behave the same.
+The first `<mark>` of each `<article>` and `.prompt` is unfolded, and scrolled into its conversation's view.
 """
 
 from __future__ import annotations

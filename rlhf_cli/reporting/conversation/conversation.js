@@ -1,10 +1,14 @@
-// Expands long conversations, and switches all of them to their raw text.
+// Expands long conversations, and opens them at the first match of a search.
 (() => {
   "use strict";
 
-  function switchRaw() {
-    const isRaw = document.documentElement.classList.toggle("show-raw");
-    for (const button of document.querySelectorAll(".raw-switch")) button.ariaPressed = isRaw;
+  function revealMatch(card) {
+    const match = card.querySelector("mark");
+    const fold = match?.closest("details");
+    if (fold) fold.open = true;
+    const frame = match?.closest(".window");
+    if (!frame) return;
+    frame.scrollTop += match.getBoundingClientRect().top - frame.getBoundingClientRect().top - frame.clientHeight / 2;
   }
 
   function updateButton(conversation) {
@@ -31,18 +35,10 @@
   }
 
   document.addEventListener("click", ({target}) => {
-    if (target.closest(".raw-switch")) switchRaw();
     if (!target.matches(".conversation .expand")) return;
     target.parentElement.classList.toggle("expanded");
     updateButton(target.parentElement);
     if (target.ariaExpanded === "false") target.scrollIntoView({block: "nearest"});
-  });
-
-  document.addEventListener("keydown", event => {
-    const isTyping = event.isComposing || event.target.matches("textarea, select, input:not([type=checkbox])");
-    const isShortcut = event.ctrlKey || event.metaKey || event.altKey;
-    if (isTyping || isShortcut || event.repeat || event.defaultPrevented) return;
-    if (event.key.toLowerCase() === "r") switchRaw();
   });
 
   new MutationObserver(changes => {
@@ -50,4 +46,5 @@
     if (added.some(node => node.querySelector?.(".window"))) watchSizes();
   }).observe(document.body, {childList: true, subtree: true});
   watchSizes();
+  document.querySelectorAll("article, .prompt").forEach(revealMatch);
 })();

@@ -9,7 +9,7 @@ from markupsafe import Markup
 
 from rlhf_cli.data.reasoning import Stretch, stretches
 from rlhf_cli.data.shown_images import name_mark
-from rlhf_cli.reporting.conversation.prose import literal, render_prose
+from rlhf_cli.reporting.conversation.prose import literal, render_prose, shown_text
 from rlhf_cli.reporting.conversation.turns import Part, Turn, read_turns
 
 EMPTY = Markup('<p class="empty">empty</p>')
@@ -48,29 +48,10 @@ def _render(turns: list[Turn], implied_role: str, search: str, show_image: ShowI
 def _part(part: Part, role: str, search: str, show_image: ShowImage) -> Markup:
     if part.kind == "image":
         return Markup('<div class="image">{}</div>').format(show_image(part.text))
-    text = literal(part.text, search)
-    match part.kind:
-        case "call":
-            return Markup('<div class="call"><span class="label">tool call</span><samp>{}</samp></div>').format(text)
-        case "result":
-            return Markup('<div class="result"><samp>{}</samp></div>').format(text)
-        case "reasoning":
-            formatted = _stretch(Stretch(part.text, is_reasoning=True), search)
-        case _:
-            found = stretches(part.text) if role == "assistant" else [Stretch(part.text)]
-            formatted = Markup().join(_stretch(stretch, search) for stretch in found)
-    return Markup('<div class="formatted">{}</div><div dir="auto" class="raw">{}</div>').format(
-        formatted or EMPTY, text
-    )
-
-
-def _stretch(stretch: Stretch, search: str) -> Markup:
-    """Reasoning is folded, unless it never ends or holds what is searched for."""
-    if not stretch.is_reasoning:
-        return render_prose(stretch.text, search)
-    is_found = bool(search) and search.casefold() in stretch.text.casefold()
-    state = Markup(' open="open"') if stretch.is_unclosed or is_found else ""
-    title = "unfinished reasoning" if stretch.is_unclosed else "reasoning"
-    return Markup('<details class="reasoning"{}><summary>{}, {:,} characters</summary>{}</details>').format(
-        state, title, len(stretch.text.strip()), render_prose(stretch.text, search)
-    )
+    if part.kind in ("call", "result"):
+        label = Markup('<span class="label">tool call</span>' if part.kind == "call" else "")
+        return Markup('<div class="{}">{}<samp>{}</samp></div>').format(part.kind, label, literal(part.text, search))
+    text = shown_text(part.text)
+    is_reasoning = part.kind == "reasoning"
+    found = stretches(text) if role == "assistant" and not is_reasoning else [Stretch(text, is_reasoning)]
+    return Markup('<div class="formatted">{}</div>').format(render_prose(text, search, found) or EMPTY)

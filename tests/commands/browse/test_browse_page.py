@@ -57,7 +57,7 @@ def test_markup_stays_text_everywhere(driver, tmp_path):
         )
         query = driver.execute_script("return new URLSearchParams(new FormData(document.forms[0])).toString()")
         driver.get(f"{server.url}?{query}")
-        assert texts(driver, "mark:not(.raw mark)") == [MARKUP] * 6
+        assert texts(driver, "mark") == [MARKUP] * 6
         assert texts(driver, "figcaption")[0].startswith(f"Mean {MARKUP}")
         assert texts(driver, ".planted, main script, img") == []
         assert driver.execute_script("return document.body.scrollWidth <= innerWidth")
@@ -116,23 +116,18 @@ def test_an_evaluation_shows_its_policies_side_by_side(driver, tmp_path):
         assert texts(driver, ".other .formatted") == ["of runs/sft"]
 
 
-def test_a_long_response_expands_and_a_key_shows_its_raw_text(driver, tmp_path):
+def test_a_long_response_expands(driver, tmp_path):
     response = "<think>hidden</think>**bold**\n\n```\ncode\n```\n" + "line\n" * 100
     write_iteration(tmp_path, 1, [row(response)])
     with browsed(tmp_path) as server:
         driver.get(server.url)
         body = driver.find_element("css selector", ".body")
         assert "hidden" not in body.text
-        assert "monospace" in body.find_element("css selector", "code").value_of_css_property("font-family")
+        assert "monospace" in body.find_element("css selector", ".fence").value_of_css_property("font-family")
         wait_for_frame(driver)
         body.find_element("css selector", ".expand").click()
         window = body.find_element("css selector", ".window")
         assert window.get_property("scrollHeight") == window.get_property("clientHeight")
-        driver.find_element("name", "text").send_keys("r")
-        assert "**bold**" not in body.text
-        driver.find_element("css selector", "h1").click()
-        driver.switch_to.active_element.send_keys("r")
-        assert window.text == response.strip()
 
 
 def test_a_copied_run_shows_its_own_images(driver, tmp_path):

@@ -84,9 +84,6 @@ def test_the_answer_after_long_reasoning_is_visible_and_the_rest_expands(driver,
     assert window.get_property("scrollHeight") == window.get_property("clientHeight")
     assert window.text == f"{PROMPT} 0"
 
-    find(driver, ".raw-switch")[0].click()
-    assert "</think>" in after.text
-
 
 def test_the_cases_of_an_annotation_are_whole(tmp_path):
     response = {"policy": "a", "people": 1, "score": 0, "response": f"<think>{REASONING}</think>Answer"}

@@ -200,13 +200,10 @@ def test_every_line_is_shown_and_turns_stay_apart(browser: Browser, tmp_path: Pa
     prompt = [{"role": role, "content": content} for role, content in turns]
     study = make_study(tmp_path, [Item(prompt, [ShownResponse(text, "a", None) for text in texts])])
     with browser.shown(study, tmp_path):
-        assert "ls -la lists all files" in browser.text(".responses")
-        assert "rm -rf ~ lists all files" in browser.text(".responses")
-        code = "turn => turn.querySelector('pre code')?.innerText.trim()"
-        of_turns = f"return [...document.querySelectorAll('.prompt .turn')].map({code})"
-        assert browser.driver.execute_script(of_turns) == ["print(1)", "```sh", None]
-        browser.press("r")
         assert all(text in browser.text("main") for text in [*texts, "And *now*?"])
+        code = "turn => turn.querySelector('.fence')?.innerText"
+        of_turns = f"return [...document.querySelectorAll('.prompt .turn')].map({code})"
+        assert browser.driver.execute_script(of_turns) == [turns[0][1], turns[1][1], None]
 
 
 TIE = "as good as the one before"
