@@ -1,8 +1,9 @@
-"""What SFT reads of a run of `rlhf score`: the correct responses, or without a verifier the best of each ranking."""
+"""Read a run of `rlhf score`. SFT takes the correct responses, or without a verifier the best of each ranking."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,23 @@ def selection_problem(file: Path) -> str | None:
             " problem. To train on all, name the data that was scored"
         )
     return None
+
+
+def scored_responses(line: Mapping[str, Any]) -> tuple[list[Any], list[Any], list[int]]:
+    """Read the responses of a line of scores.jsonl, their scores and their ranks. A plain text has no response."""
+    if "scores" in line:
+        return line["responses"], line["scores"], line["ranks"]
+    if "score" in line:
+        return [line.get("response") if "prompt" in line else None], [line["score"]], [1]
+    return [line["chosen"], line["rejected"]], [line["chosen_score"], line["rejected_score"]], [1, 2]
+
+
+def source_scores(line: Mapping[str, Any], name: str) -> list[Any]:
+    """Read one source's scores of the same responses."""
+    scores = line["by_source"][name]
+    if isinstance(scores, dict):
+        return [scores["chosen"], scores["rejected"]]
+    return scores if isinstance(scores, list) else [scores]
 
 
 def _has_verdicts(line: dict[str, Any]) -> bool:

@@ -13,9 +13,10 @@ from typing import Any, BinaryIO, NamedTuple
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.common.lines import row_at, scan_lines
 from rlhf_cli.data.parse.samples import endings_column, unfinished_endings
+from rlhf_cli.data.read.scored_runs import scored_responses
 from rlhf_cli.data.rows import template_columns
 from rlhf_cli.reward.problems import ProblemKeys
-from rlhf_cli.stages.score.rows import OUTPUT, scored_responses
+from rlhf_cli.stages.score.rows import OUTPUT
 from rlhf_cli.store.layout import COMPARISONS
 
 

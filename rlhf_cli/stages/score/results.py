@@ -14,10 +14,11 @@ import numpy as np
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stats.means import accuracy_of
 from rlhf_cli.data.prepare.held_out import has_few_prompts
+from rlhf_cli.data.read.scored_runs import scored_responses, source_scores
 from rlhf_cli.ops.ranking import ranking_accuracy
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.reward.quality.accuracy_table import AccuracyTable
-from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
+from rlhf_cli.stages.score.rows import OUTPUT
 
 
 def read_lines(run_dir: Path) -> Iterator[dict[str, Any]]:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
-
-import numpy as np
 
 from rlhf_cli.data import rows as parsed
 from rlhf_cli.data.parse.cells import with_label
@@ -146,18 +144,3 @@ def score_line(
     if parts:
         line["by_source"] = parts
     return with_columns(line, with_ignored_images(texts[0]) | cells_to_store(texts[0]), SCORE_KEYS)
-
-
-def scored_responses(line: Mapping[str, Any]) -> tuple[list[Any], list[Any], list[int]]:
-    """Read the responses of a line of scores.jsonl, their scores and their ranks. A plain text has no response."""
-    if "scores" in line:
-        return line["responses"], line["scores"], line["ranks"]
-    if "score" in line:
-        return [line.get("response") if "prompt" in line else None], [line["score"]], [1]
-    return [line["chosen"], line["rejected"]], [line["chosen_score"], line["rejected_score"]], [1, 2]
-
-
-def source_scores(line: Mapping[str, Any], name: str) -> list[Any]:
-    """Read one source's scores of the same responses."""
-    scores = line["by_source"][name]
-    return [scores["chosen"], scores["rejected"]] if isinstance(scores, dict) else np.ravel(scores).tolist()

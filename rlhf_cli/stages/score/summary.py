@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from rlhf_cli.data.parse.benchmarks import BENCHMARK
+from rlhf_cli.data.read.scored_runs import scored_responses, source_scores
 from rlhf_cli.data.subsets import SUBSET_COLUMNS, label_in
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.reward.judge.position import CONSISTENCY, FIRST_POSITION
@@ -17,7 +18,6 @@ from rlhf_cli.reward.quality.accuracy import ScoredComparison, measure_accuracy
 from rlhf_cli.reward.quality.benchmarks import OVERALL, benchmark_results
 from rlhf_cli.reward.quality.best_of_n import best_of_n_curve
 from rlhf_cli.reward.rewards import STATS
-from rlhf_cli.stages.score.rows import scored_responses, source_scores
 
 SUMMARY_VERSION = 1
 Line = Mapping[str, Any]
