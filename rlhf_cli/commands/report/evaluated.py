@@ -86,9 +86,9 @@ def evaluated_gains(run: RunRecord, runs: Sequence[RunRecord], outdated: Outdate
 
 def evaluated_scores(
     run: RunRecord, runs: Sequence[RunRecord], outdated: Outdated
-) -> dict[Measure, dict[Prompt, float]]:
+) -> list[tuple[Measure, dict[Prompt, float]]]:
     """Return the scores of a run's result in the evaluations among `runs`, and in the sources that it only logs."""
-    return dict(_read_all(runs, partial(_scores_in_evaluation, run, _Models(outdated))) + _read(run, _logged_scores))
+    return _read_all(runs, partial(_scores_in_evaluation, run, _Models(outdated))) + _read(run, _logged_scores)
 
 
 def _read[T](run: RunRecord, reader: Callable[[RunRecord], Iterator[T]]) -> list[T]:

@@ -52,7 +52,7 @@ def evaluated(run, steps, baseline="start", prompts=PROMPTS, **options):
     ]
     write_rows(place / "responses.jsonl", rows)
     origins = {f"{run}/step_{step}": {"run_dir": str(run), "step": step} for step in steps}
-    metrics = {policy: {"kl": kl} for policy, (kl, _) in policies.items()}
+    metrics = {policy: {"kl": kl, "reward/gold": 0} for policy, (kl, _) in policies.items()}
     evaluation = {"samples_per_prompt": 2, "policies": metrics, "origins": origins, "win_rates": {}}
     write_json(place / "evaluation.json", evaluation)
     return recorded(place)

@@ -37,6 +37,12 @@ def in_project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture(scope="module")
+def driver():
+    with chromium() as opened:
+        yield opened
+
+
 def trained(place, gains, delivered=4, more=None, logged=None, text="", **options):
     """A PPO run that was evaluated after 0, 2 and 4 iterations. Its other trained policy has lost 1 on each prompt."""
     lines = [
@@ -103,7 +109,8 @@ def evaluated(run, source, gains, step=4, baseline="start", name="evaluation", p
     if not is_total:
         rows = [row | {"by_source": {"gold": row["score"]}} for row in rows]
     write_rows(place / "responses.jsonl", rows)
-    evaluation = {"samples_per_prompt": 1, "policies": {baseline: {"kl": 0}, str(run): {"kl": 1}}, "win_rates": {}}
+    policies = {baseline: {"kl": 0, "reward" if is_total else "reward/gold": 0}, str(run): {"kl": 1}}
+    evaluation = {"samples_per_prompt": 1, "policies": policies, "win_rates": {}}
     write_json(place / "evaluation.json", evaluation | {"origins": {str(run): {"run_dir": str(run), "step": step}}})
     recorded(place)
 
@@ -265,7 +272,7 @@ def exported(run):
     return with_model(make_run(run.with_name(f"{run.name}_exported"), "export", [], model={"path": str(run)}))
 
 
-def compared(policies, columns=lambda score: {"score": score}, metrics=(), wins=()):
+def compared(policies, columns=lambda score: {"score": score}, metrics=("reward",), wins=()):
     """Evaluate greedily, so without a KL. policies: the amount that each adds to the score of each prompt."""
     options = {"evaluate": {"policies": list(map(str, policies))}}
     options["reward"] = {"sources": [{"type": "function", "path": "gold/reward.py", "function": "reward"}]}
@@ -359,7 +366,7 @@ def test_the_loss_of_a_replaced_result_does_not_count(route, tmp_path, monkeypat
 
 def test_a_loss_in_the_total_counts_if_no_source_fell(tmp_path, monkeypatch):
     policies = {"start": ZERO, with_model(trained(tmp_path / "a", SMALL)): LOSS}
-    compared(policies, lambda score: {"score": score, "by_source": {"function": 1.0}}, metrics=["reward"])
+    compared(policies, lambda score: {"score": score, "by_source": {"function": 1.0}}, ["reward", "reward/function"])
     assert "There is a clear loss in the total reward of compared." in words(first_screen(tmp_path, monkeypatch))
 
 
@@ -410,9 +417,8 @@ def rivals(root):
         ({"start": ZERO, "a": LOSS}, ["An evaluated reward fell; check a/model", DISPUTED[1]]),
         ({"start": ZERO, "a": LOSS, "b": LOSS}, ["An evaluated reward fell; check a/model"]),
         ({"start": ZERO, "a": HIGHER, "b": LARGE}, ["Use a/model"]),
-        ({"start": ZERO, "a": LARGE, "b": [3, 0, 3, 0]}, ["Use a/model"]),
     ],
-    ids=["behind", "no start", "loss", "rival not evaluated", "both lose", "ahead", "noise"],
+    ids=["behind", "no start", "loss", "rival not evaluated", "both lose", "ahead"],
 )
 def test_a_winner_needs_the_agreement_of_the_evaluated_rewards(policies, expected, tmp_path, monkeypatch):
     rivals(tmp_path)
@@ -425,6 +431,28 @@ def test_a_winner_needs_the_agreement_of_the_evaluated_rewards(policies, expecte
     lead = "optim.lr=0.1 leads it by +0.250 (0.158 to 0.342) in reward (gold/reward.py)."
     assert (lead in words(section)) == (expected == DISPUTED)
     assert ('<tr class="winner' in render(read_runs(find_runs([tmp_path])))) == has_winner
+
+
+@pytest.mark.parametrize(
+    ("evaluations", "doubt"),
+    [
+        ([{"a": LARGE, "b": [3, 0, 3, 0]}], "its lead over optim.lr=0.1 may be noise: -0.300 ("),
+        ([{"a": LARGE, "b": [3, 0, 3, 0]}, {"a": LARGE, "b": SMALL}], "its lead over optim.lr=0.1 may be noise"),
+        ([{"start": ZERO, "a": NOISE}], "its gain may be noise: +0.000 ("),
+    ],
+    ids=["rival", "one of two evaluations", "start"],
+)
+def test_no_winner_is_clear_if_an_evaluation_fails_to_separate_it(evaluations, doubt, driver, tmp_path, monkeypatch):
+    monkeypatch.setattr("rlhf_cli.commands.report.page.as_svg", lambda *arguments: "")
+    rivals(tmp_path)
+    for number, policies in enumerate(evaluations):
+        compared(policies).rename(f"compared_{number}")
+    (tmp_path / "report.html").write_text(render(read_runs(find_runs([tmp_path]))), encoding="utf-8")
+    driver.get((tmp_path / "report.html").as_uri())
+    text = driver.find_element("id", "recommendation").text
+    assert "No clear winner: optim.lr=0.2 gains +1.200 (0.975 to 1.425) in rm" in text
+    assert doubt in text
+    assert driver.find_elements("css selector", ".winner") == []
 
 
 @pytest.mark.parametrize(("function", "prompt"), [("truth", "p"), ("other", "p"), ("truth", "q")])
@@ -628,7 +656,7 @@ def test_empty_columns_are_dropped_and_details_are_folded(tmp_path):
     assert folded == ["time", "settings", "provenance"]
 
 
-def test_a_click_hides_a_run_in_a_browser(tmp_path):
+def test_a_click_hides_a_run_in_a_browser(driver, tmp_path):
     """Everything that is drawn in the run's color goes with it: lines, bands, error bars and alarms."""
     logged = {"alarm/kl_budget": 1.0}
     trained(tmp_path / "a", LARGE, logged=logged, text=MARKUP, optim={"lr": 0.1})
@@ -639,25 +667,24 @@ def test_a_click_hides_a_run_in_a_browser(tmp_path):
             if (getComputedStyle(each).display == "none" && each.tagName != "defs") return false;
         return true;
     }).map(element => element.textContent)"""
-    with chromium() as driver:
 
-        def seen():
-            marks = [len(driver.execute_script(shown, f"figure svg [style*='--s{slot}']")) for slot in (0, 1)]
-            labels = driver.find_elements("css selector", "#runs label")
-            struck = [label.value_of_css_property("text-decoration-line") != "none" for label in labels]
-            return marks, driver.execute_script(shown, "#results tbody th"), struck
+    def seen():
+        marks = [len(driver.execute_script(shown, f"figure svg [style*='--s{slot}']")) for slot in (0, 1)]
+        labels = driver.find_elements("css selector", "#runs label")
+        struck = [label.value_of_css_property("text-decoration-line") != "none" for label in labels]
+        return marks, driver.execute_script(shown, "#results tbody th"), struck
 
-        driver.get((tmp_path / "report.html").as_uri())
-        assert driver.find_elements("css selector", ".planted, main script, b") == []
-        assert driver.find_element("css selector", "#recommendation .prompt").text == f"p1{MARKUP}"
-        marks, rows, struck = seen()
-        assert min(marks) > 0
-        assert (rows, struck) == (["a", "<b>"], [False, False])
-        label = driver.find_elements("css selector", "#runs label")[1]
-        label.click()
-        assert seen() == ([marks[0], 0], ["a"], [False, True])
-        label.click()
-        assert seen() == (marks, rows, struck)
+    driver.get((tmp_path / "report.html").as_uri())
+    assert driver.find_elements("css selector", ".planted, main script, b") == []
+    assert driver.find_element("css selector", "#recommendation .prompt").text == f"p1{MARKUP}"
+    marks, rows, struck = seen()
+    assert min(marks) > 0
+    assert (rows, struck) == (["a", "<b>"], [False, False])
+    label = driver.find_elements("css selector", "#runs label")[1]
+    label.click()
+    assert seen() == ([marks[0], 0], ["a"], [False, True])
+    label.click()
+    assert seen() == (marks, rows, struck)
 
 
 @pytest.mark.parametrize("wins", [{}, {"reward": {"rate": 0.5, "low": 0.1, "high": 1}}])
