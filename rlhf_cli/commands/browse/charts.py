@@ -29,7 +29,7 @@ class Chart(NamedTuple):
     y_labels: tuple[str, str]
 
 
-def make_charts(totals: Sequence[Totals], view: View) -> list[Chart]:
+def make_charts(totals: Sequence[Totals], view: View, source_title: str = "") -> list[Chart]:
     """Consecutive iterations are pooled into at most MAX_POINTS points. A single iteration gets no chart."""
     if len(totals) < 2:
         return []
@@ -45,7 +45,7 @@ def make_charts(totals: Sequence[Totals], view: View) -> list[Chart]:
     ends = (totals[0].iteration, totals[-1].iteration)
     charts = []
     if scores:
-        title = f"Mean {view.source or 'score'} of all responses{' to this prompt' if view.prompt else ''}"
+        title = f"Mean {source_title or 'score'} of all responses{' to this prompt' if view.prompt else ''}"
         charts.append(_chart(title, scores, min(scores.values()), "", ends, view))
     if view.filters_responses:
         charts.append(_chart("Responses that match", fractions, 0.0, "%", ends, view))

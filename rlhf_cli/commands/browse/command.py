@@ -32,7 +32,7 @@ rlhf browse: read the responses of a run in a web browser
 
 {USAGE}
 
-  RUN_DIR  a run of grpo, ppo, raft, distill, sft or dpo, finished or not, or of generate or evaluate
+  RUN_DIR  a run of grpo, ppo, raft, distill, sft or dpo, finished or not, or of generate, evaluate or score
   port=N   the port on 127.0.0.1; 0 = any free one. Default: {DEFAULT_PORT}, or any free one if that is taken
 
 The page shows each group's responses side by side, with their scores, advantages and tool calls. It filters by
@@ -90,7 +90,7 @@ def _require_rl_run(place: Path) -> None:
         runs = []
     if place.resolve() in runs:
         return
-    advice = "give an RL run, a finished run of generate or evaluate, or a run of sft or dpo that has samples/"
+    advice = "give an RL run, a finished run of generate, evaluate or score, or a run of sft or dpo that has samples/"
     if runs:
         advice = f"give one of the runs in it, such as {os.path.relpath(runs[-1])}"
     raise DataError(f"{place} has no stored responses; {advice}")

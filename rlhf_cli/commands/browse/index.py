@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from rlhf_cli.commands.browse.files import Unit, response_files
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING, View
+from rlhf_cli.commands.report.result_file import ResultFile
 from rlhf_cli.errors import ConfigError, Problem, RunFailed, visible
 from rlhf_cli.reporting.analysis.stored import StoredResponse, response_of, stored_prompt, stream_responses
 from rlhf_cli.reporting.conversation.prose import shown_text
@@ -27,7 +28,7 @@ UNUSED_COLUMNS = ("token_ids", "tools")
 # A file's responses have consecutive ids, and a group has the id of its first response. Long values have tables of
 # their own, so that a query reads only those that it filters by. `selected` holds the result of the last query.
 SCHEMA = """
-CREATE TABLE responses (id INTEGER PRIMARY KEY, group_id, split, iteration, prompt, ending, score);
+CREATE TABLE responses (id INTEGER PRIMARY KEY, group_id, split, iteration, prompt, policy, ending, score);
 CREATE TABLE scores (id INTEGER, source TEXT, score, PRIMARY KEY (id, source)) WITHOUT ROWID;
 CREATE TABLE texts (id INTEGER PRIMARY KEY, text);
 CREATE TABLE prompt_texts (id INTEGER PRIMARY KEY, text);
@@ -61,6 +62,7 @@ class IndexedFile:
     largest_group: int = 1
     sources: set[str] = field(default_factory=set)
     endings: set[str] = field(default_factory=set)
+    policies: set[str] = field(default_factory=set)
     problem: str = ""
 
 
@@ -130,6 +132,9 @@ class Index:
     def endings(self, split: str) -> list[str]:
         return sorted({name for file in self.files[split].values() for name in file.endings})
 
+    def policies(self, split: str) -> list[str]:
+        return sorted({name for file in self.files[split].values() for name in file.policies})
+
     def update(self) -> None:
         """Forget changed and removed files, and queue the unread ones. Reads a step, unless one is due anyway."""
         was_complete = not self.pending
@@ -171,10 +176,11 @@ class Index:
         name = path.relative_to(self.run_dir)
         file = IndexedFile(_version(path), range(self._next_id, self._next_id))
         corrupt_lines: list[int] = []
+        rows_of = (lambda line: [line]) if self.unit else ResultFile(self.run_dir).rows
         try:
             num_bytes = path.stat().st_size
             with self._writing():
-                self._insert(split, iteration, file, stream_responses(path, corrupt_lines.append))
+                self._insert(split, iteration, file, stream_responses(path, corrupt_lines.append, rows_of))
         except OSError as error:
             self.files[split][iteration] = IndexedFile(problem=f"{name} cannot be read ({error.strerror})")
             return 0
@@ -193,14 +199,16 @@ class Index:
             group = groups.setdefault((response.group, key), [])
             group.append(id)
             ending = visible(response.ending or "")
+            policy = visible(str(response.row.get("policy", "")))
             scores = {visible(name): score for name, score in response.by_source.items()}
             file.largest_group = max(file.largest_group, len(group))
             file.sources.update(scores)
             file.endings.update([ending] if ending else [])
+            file.policies.update([policy] if policy else [])
             turns = read_turns(response.row["response"], "assistant") + read_turns(unparsed_text(response), "assistant")
             content = {name: value for name, value in response.row.items() if name not in UNUSED_COLUMNS}
-            values = (id, group[0], split, iteration, key, ending, response.score)
-            self._db.execute("INSERT INTO responses VALUES (?, ?, ?, ?, ?, ?, ?)", values)
+            values = (id, group[0], split, iteration, key, policy, ending, response.score)
+            self._db.execute("INSERT INTO responses VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
             self._db.executemany("INSERT INTO scores VALUES (?, ?, ?)", [(id, *score) for score in scores.items()])
             self._db.execute("INSERT INTO texts VALUES (?, ?)", (id, _searchable(turns)))
             self._db.execute("INSERT INTO prompt_texts VALUES (?, ?)", (id, _searchable(prompt)))
@@ -239,7 +247,7 @@ class Index:
         return Selection(groups, num_groups, page, num_pages, [Totals(*row) for row in totals])
 
     def _match(self, view: View) -> None:
-        """Fill `selected` with the responses of the view's split and prompt, and mark those that match."""
+        """Fill `selected` with the responses of the view's split, prompt and policy, and mark those that match."""
         conditions = " AND ".join(condition for name, condition in CONDITIONS.items() if getattr(view, name)) or "1"
         score = "(SELECT score FROM scores WHERE id = responses.id AND source = :source)" if view.source else "score"
         values = vars(view) | {
@@ -253,7 +261,7 @@ class Index:
             self._db.execute(
                 f"INSERT INTO selected SELECT id, group_id, iteration, score, CASE WHEN {conditions} THEN 1 ELSE 0 END"
                 f" FROM (SELECT id, group_id, iteration, ending, {score} AS score FROM responses"
-                " WHERE split = :split AND :prompt IN ('', prompt)) AS r",
+                " WHERE split = :split AND :prompt IN ('', prompt) AND :policy IN ('', policy)) AS r",
                 values,
             )
 

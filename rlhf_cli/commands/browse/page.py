@@ -6,7 +6,6 @@ import json
 import os
 from hashlib import blake2b
 from pathlib import Path
-from typing import cast
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
@@ -15,15 +14,15 @@ from rlhf_cli.commands.browse.charts import make_charts
 from rlhf_cli.commands.browse.index import SHOWN_DECIMALS, Index, unparsed_text
 from rlhf_cli.commands.browse.view import SORTS, TRAINING, View, read_view
 from rlhf_cli.commands.report.images import row_images
-from rlhf_cli.commands.report.runs import manifest_of
+from rlhf_cli.commands.report.responses import model_step
+from rlhf_cli.commands.report.reward_names import with_reward_names
+from rlhf_cli.commands.report.runs import RunRecord, read_settings
 from rlhf_cli.data.kept_images import IMAGES
 from rlhf_cli.data.shown_images import name_mark
 from rlhf_cli.errors import ConfigError, visible
 from rlhf_cli.reporting import conversation
 from rlhf_cli.reporting.analysis.stored import StoredResponse, stored_prompt
 from rlhf_cli.reporting.conversation.prose import literal
-from rlhf_cli.runs.stored_run import StoredRun
-from rlhf_cli.store.record import Manifest
 
 MAX_PROBLEMS = 5
 STATUSES = {"complete": "Finished", "running": "Still running; reload for more", "failed": "Failed"}
@@ -79,12 +78,16 @@ class Pages:
         if len(problems) > MAX_PROBLEMS:
             problems[MAX_PROBLEMS:] = [f"and problems in {len(problems) - MAX_PROBLEMS} more files"]
         shown = view.split if view.split in index.files else TRAINING
+        (run,) = with_reward_names([read_settings(index.run_dir, index.run_dir.resolve().name)])
+        titles = {name: run.reward_names.get(name, name) for name in index.sources(shown)}
         document = self._template.render(
-            name=index.run_dir.resolve().name,
-            status=_status(index.run_dir),
+            name=run.name,
+            status=_status(run),
+            model_step=model_step(run) if run.status == "complete" and not run.delivers_average else None,
             unit=index.unit,
             counts={split: index.num_responses(split) for split in index.files},
-            sources={"": "all sources"} | {name: name for name in index.sources(shown)},
+            sources={"": "all sources"} | titles,
+            policies={"": "all"} | {name: name for name in index.policies(shown)},
             endings={"": "any"} | {name: name for name in index.endings(shown)},
             num_pending=len(index.pending),
             num_read=sum(map(len, index.files.values())),
@@ -92,7 +95,7 @@ class Pages:
             errors=errors,
             problems=problems,
             selection=selection,
-            charts=make_charts(selection.totals, view) if selection else [],
+            charts=make_charts(selection.totals, view, titles.get(view.source, "")) if selection else [],
         )
         return 400 if errors else 200, document
 
@@ -112,9 +115,9 @@ class Pages:
         return view.url(split=split, **dict.fromkeys(dropped, ""))
 
 
-def _status(run_dir: Path) -> str:
+def _status(run: RunRecord) -> str:
     """Whether the run has finished; empty for a directory without a manifest."""
-    status = StoredRun(run_dir, cast(Manifest, manifest_of(run_dir, []))).live.status
+    status = run.stored.live.status
     return STATUSES.get(status, f"Not finished: {status}") if status else ""
 
 
@@ -136,8 +139,7 @@ def _number(value: float) -> str:
 def _details(response: StoredResponse) -> list[tuple[str, float]]:
     """The further numbers of a response, by name. Its reward is omitted if that is also its score."""
     names = {"reward": "reward", "rank": "rank", "tokens": "tokens", "kl": "KL", "lag": "lag"}
-    if "policy" in response.row:  # of `generate` or `evaluate`, where other columns are the dataset's
-        names = {"num_tokens": "tokens", "judge": "judge"}
+    names |= {"num_tokens": "tokens", "judge": "judge", "given_rank": "rank in the data"}
     values = {
         label: value
         for name, label in names.items()

@@ -1,8 +1,8 @@
 """The filters, order and page number of a view, which are all in its URL.
 
 The URL's parameters are `split` (`training` or `held-out`), `iteration` (`7`, `10-20` or `10-`), `text`, `prompt_text`,
-`prompt`, `source`, `min_score`, `max_score`, `ending` and `sort`. A group is shown if one of its responses matches them
-all.
+`prompt`, `policy`, `source`, `min_score`, `max_score`, `ending` and `sort`. A group is shown if one of its responses
+matches them all.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class View:
 
     split: str = TRAINING
     prompt: str = ""
+    policy: str = ""
     iteration: str = ""
     text: str = ""
     prompt_text: str = ""
@@ -52,7 +53,7 @@ class View:
 
     @property
     def filters_responses(self) -> bool:
-        """Whether a filter other than the iteration and the followed prompt is set."""
+        """Whether a filter other than the iteration, the policy and the followed prompt is set."""
         return any((self.text, self.prompt_text, self.min_score, self.max_score, self.ending))
 
     def url(self, **changes: object) -> str:

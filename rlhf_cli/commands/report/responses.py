@@ -51,9 +51,14 @@ def compare_responses(runs: Sequence[RunRecord]) -> list[ResponseTable]:
     return comparisons
 
 
+def model_step(run: RunRecord) -> int:
+    """The iteration or step of a finished run's model/."""
+    return run.delivered if run.is_rl else int(run.final_metrics.get("best_step", run.final_metrics.get("steps", 0)))
+
+
 def before_and_after(run: RunRecord) -> ResponseTable | None:
     """The first responses that training changed; None without those of both the initial and the delivered model."""
-    step = run.delivered if run.is_rl else int(run.final_metrics.get("best_step", run.final_metrics.get("steps", 0)))
+    step = model_step(run)
     samples = dict(run.samples)
     if not step or 0 not in samples or step not in samples:
         return None
@@ -67,13 +72,16 @@ def before_and_after(run: RunRecord) -> ResponseTable | None:
 
 
 def answers(runs: Sequence[RunRecord]) -> list[ResponseTable]:
-    """Of each run of generate and evaluate what its policies have answered."""
+    """The responses of each run of generate, evaluate and score."""
     found = []
     for run in runs:
-        if offsets := run.responses.offsets:
-            names = short_names([Path(policy) for policy in offsets])
-            prompts = _spread(list(next(iter(offsets.values()))))
-            columns = {name: run.responses.read(policy, prompts) for name, policy in zip(names, offsets, strict=True)}
+        offsets = run.responses.offsets
+        names = dict(zip(offsets, short_names([Path(policy) for policy in offsets]), strict=True))
+        while names:  # a file of score may mix pairs, rankings and single responses
+            leading = offsets[next(iter(names))]
+            policies = [policy for policy in names if not offsets[policy].keys().isdisjoint(leading)]
+            prompts = _spread(list(leading))
+            columns = {names.pop(policy): run.responses.read(policy, prompts) for policy in policies}
             found.append(ResponseTable([run.name], prompts, columns))
     return found
 

@@ -12,20 +12,19 @@ from statistics import fmean
 from typing import Any
 
 from rlhf_cli.commands.report.images import image_key, row_images
+from rlhf_cli.commands.report.result_file import RESPONSES, ResultFile
 from rlhf_cli.common.lines import row_at
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.rows import Message, plain_prompt
 from rlhf_cli.reporting.plots import Row, as_number
 from rlhf_cli.reporting.tables import JUDGE
 
-RESPONSES = "responses.jsonl"
-
 Prompt = bytes  # a digest of its text, its images, and how often it has occurred in the file before
 Responses = dict[Prompt, Row]  # stored rows, with the paths of the images and perhaps a score
 
 
 class ResponseIndex:
-    """The responses.jsonl of a run of `generate` or `evaluate`.
+    """The responses of a run of `generate`, `evaluate` or `score`.
 
     Attributes:
         offsets: By policy and prompt, where the first response is stored.
@@ -35,6 +34,7 @@ class ResponseIndex:
 
     def __init__(self, run_dir: Path):
         self.run_dir = run_dir
+        self.file = ResultFile(run_dir)
         self.offsets: dict[str, dict[Prompt, int]] = {}
         self.sources: set[str] = set()
         self.verdicts: defaultdict[str, list[Any]] = defaultdict(list)
@@ -42,10 +42,15 @@ class ResponseIndex:
         self._scores: defaultdict[tuple[str, str | None], array[float]] = defaultdict(lambda: array("d"))
         self._keys: defaultdict[str, _PromptKeys] = defaultdict(_PromptKeys)
 
-    def add(self, offset: int, row: Row) -> None:
-        policy = str(row.get("policy"))
+    def add(self, offset: int, line: Row) -> None:
+        for row in self.file.rows(line):
+            self._add(offset, row)
+
+    def _add(self, offset: int, row: Row) -> None:
+        policy = _policy(row)
         if row.get("sample") == 0:
-            self.offsets.setdefault(policy, {})[self._keys[policy].of(_shown(row, self.run_dir))] = offset
+            prompt = b"%d" % offset if "group" in row else self._keys[policy].of(_shown(row, self.run_dir))
+            self.offsets.setdefault(policy, {})[prompt] = offset
             self.verdicts[policy].append(as_number(row.get(JUDGE)))
         by_source = row["by_source"] if isinstance(row.get("by_source"), dict) else {}
         self.sources.update(by_source)
@@ -57,8 +62,9 @@ class ResponseIndex:
     def read(self, policy: str, prompts: Iterable[Prompt]) -> Responses:
         """Read a policy's first response to each of these prompts, as far as it has one."""
         offsets = self.offsets[policy]
-        with (self.run_dir / RESPONSES).open("rb") as file:
-            return {key: _shown(row_at(file, offsets[key]), self.run_dir) for key in prompts if key in offsets}
+        with self.file.path.open("rb") as file:
+            lines = {key: self.file.rows(row_at(file, offsets[key])) for key in prompts if key in offsets}
+        return {key: _shown(row, self.run_dir) for key, rows in lines.items() for row in rows if _policy(row) == policy}
 
     def prompt_means(self, policy: str, source: str | None, num_prompts: int, per_prompt: int) -> list[float | None]:
         """Average a policy's scores on each prompt. Without a source, the total."""
@@ -87,6 +93,10 @@ class _PromptKeys:
         turn = self._seen[digest]
         self._seen[digest] += 1
         return digest + str(turn).encode() if turn else digest
+
+
+def _policy(row: Row) -> str:
+    return str(row.get("policy", "response"))
 
 
 def _shown(row: Row, run_dir: Path) -> Row:

@@ -84,20 +84,29 @@ def stored_prompt(row: Mapping[str, Any]) -> Any:
     return messages if isinstance(messages, list) else row.get("prompt")
 
 
-def stream_responses(path: Path, on_corrupt: Callable[[int], None] = lambda number: None) -> Iterator[StoredResponse]:
-    """Read one of these files, which is empty if a resumed run has just removed it. Raises OSError."""
+def stream_responses(
+    path: Path,
+    on_corrupt: Callable[[int], None] = lambda number: None,
+    rows_of: Callable[[dict[str, Any]], list[dict[str, Any]]] = lambda line: [line],
+) -> Iterator[StoredResponse]:
+    """Read one of these files, which is empty if a resumed run has just removed it. Raises OSError.
+
+    Args:
+        rows_of: Gives the responses of a line, for a file of another layout.
+    """
     group = -1
     last_key = None
     with suppress(FileNotFoundError):
-        for number, _, row in scan_lines(path):
-            if row is None or not isinstance(row.get("response"), str | list):
+        for number, _, line in scan_lines(path):
+            rows = [] if line is None else rows_of(line)
+            if not rows or not all(isinstance(row.get("response"), str | list) for row in rows):
                 on_corrupt(number)
                 continue
-            key = (row.get("group"), row.get("prompt_row"), row.get("prompt"))
+            key = (rows[0].get("group"), rows[0].get("prompt_row"), rows[0].get("prompt"))
             if key != last_key:  # files in samples/ have no column `group`, but a group's rows are consecutive
                 group += 1
             last_key = key
-            yield response_of(row, group)
+            yield from (response_of(row, group) for row in rows)
 
 
 def response_of(row: Mapping[str, Any], default_group: int = 0) -> StoredResponse:

@@ -5,7 +5,7 @@ import time
 import pytest
 from PIL import Image
 
-from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.files import write_json, write_rows
 from tests.support.chromium import chromium
 from tests.support.screens import wait_for_frame
 from tests.support.stored_runs import browsed, row, write_evaluation, write_iteration
@@ -83,11 +83,11 @@ def test_filter_follow_a_prompt_and_see_a_new_iteration(driver, tmp_path):
         assert texts(driver, ".other .formatted") == ["no 17", "no 18"]
         assert texts(driver, ".advantage") == ["+0.5", "-0.5"] * 2
         write(3)
-        click(driver, ".follow", server.url + "?prompt=7&text=sure&sort=oldest")
+        click(driver, ".follow", server.url + "?prompt=7&sort=oldest")
         assert texts(driver, ".prompt .formatted") == ["question 7"]
         assert texts(driver, ".response .formatted") == [f"{text} {i}7" for i in (1, 2, 3) for text in ("Sure!", "no")]
-        click(driver, ".plot a:last-child", server.url + "?prompt=7&iteration=3&text=sure&sort=oldest")
-        click(driver, ".splits a:last-child", server.url + "?split=held-out&text=sure&sort=oldest")
+        click(driver, ".plot a:last-child", server.url + "?prompt=7&iteration=3&sort=oldest")
+        click(driver, ".splits a:last-child", server.url + "?split=held-out&sort=oldest")
         assert texts(driver, "h2, .response .formatted") == ["Before training", "sure, held out"]
 
 
@@ -109,11 +109,16 @@ def test_an_evaluation_shows_its_policies_side_by_side(driver, tmp_path):
         for policy, score in (("runs/sft", 0), ("runs/ppo", 1))
     ]
     write_rows(tmp_path / "responses.jsonl", rows)
+    policies = {row["policy"]: {"reward/gold": row["score"]} for row in rows}
+    write_json(tmp_path / "evaluation.json", {"policies": policies, "win_rates": {}})
     with browsed(tmp_path) as server:
         driver.get(server.url + "?source=gold&min_score=1")
         assert texts(driver, "h2, .role") == ["Prompt 3", "system", "user"]
         assert texts(driver, ".policy, .source") == ["runs/sft", "gold 0", "runs/ppo", "gold 1"]
         assert texts(driver, ".other .formatted") == ["of runs/sft"]
+        driver.execute_script("document.forms[0].policy.value = 'runs/ppo'")
+        click(driver, "form button", server.url + "?policy=runs%2Fppo&source=gold&min_score=1")
+        assert texts(driver, ".response .formatted") == ["of runs/ppo"]
 
 
 def test_a_long_response_expands(driver, tmp_path):
