@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, cast
 
 from rlhf_cli.commands.report.images import row_images
-from rlhf_cli.commands.report.stored_responses import RESPONSES, ResponseIndex, Responses, by_prompt
+from rlhf_cli.commands.report.stored_responses import ResponseIndex, Responses, by_prompt
 from rlhf_cli.common.lines import scan_lines
 from rlhf_cli.common.notices import COLLAPSE, CORRECTED_REWARD, has_collapsed, stored_notices
 from rlhf_cli.common.presence import is_dir, is_file
@@ -81,9 +81,9 @@ class RunRecord(RunMetrics):
 
     @cached_property
     def responses(self) -> ResponseIndex:
-        """Those of a run of generate or evaluate. The first use reads them, and may add a problem."""
+        """Those of a run of generate, evaluate or score. The first use reads them, and may add a problem."""
         index = ResponseIndex(self.path)
-        _scan(self.path / RESPONSES, self.problems, _has_response, index.add)
+        _scan(index.file.path, self.problems, lambda line: bool(index.file.rows(line)), index.add)
         return index
 
     @cached_property
