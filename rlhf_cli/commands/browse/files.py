@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING
-from rlhf_cli.commands.report.result_file import ResultFile
 from rlhf_cli.common.presence import is_file
+from rlhf_cli.reporting.analysis.result_file import ResultFile
 from rlhf_cli.reporting.analysis.stored import evaluation_files, step_files, training_files
 
 Unit = Literal["iteration", "step", ""]

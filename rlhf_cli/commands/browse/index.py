@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from rlhf_cli.commands.browse.files import Unit, response_files
 from rlhf_cli.commands.browse.view import HELD_OUT, TRAINING, View
-from rlhf_cli.commands.report.result_file import ResultFile
 from rlhf_cli.errors import ConfigError, Problem, RunFailed, visible
+from rlhf_cli.reporting.analysis.result_file import ResultFile
 from rlhf_cli.reporting.analysis.stored import StoredResponse, response_of, stored_prompt, stream_responses
 from rlhf_cli.reporting.conversation.prose import shown_text
 from rlhf_cli.reporting.conversation.turns import Turn, read_turns

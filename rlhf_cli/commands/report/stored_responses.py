@@ -12,10 +12,10 @@ from statistics import fmean
 from typing import Any
 
 from rlhf_cli.commands.report.images import image_key, row_images
-from rlhf_cli.commands.report.result_file import RESPONSES, ResultFile
 from rlhf_cli.common.lines import row_at
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.rows import Message, plain_prompt
+from rlhf_cli.reporting.analysis.result_file import RESPONSES, ResultFile
 from rlhf_cli.reporting.plots import Row, as_number
 from rlhf_cli.reporting.tables import JUDGE
 
