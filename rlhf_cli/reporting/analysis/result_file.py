@@ -16,7 +16,7 @@ from rlhf_cli.data.read.scored_runs import scored_responses, source_scores
 from rlhf_cli.data.rows import PROMPT_ROW
 from rlhf_cli.reporting.plots import Row
 from rlhf_cli.reporting.tables import JUDGE, REWARD
-from rlhf_cli.store.layout import SCORES
+from rlhf_cli.store.layout import SCORES, is_run
 
 RESPONSES = "responses.jsonl"
 OF_PROMPT = ("prompt", "prompt_messages", IMAGES, "reference")
@@ -36,14 +36,14 @@ class ResultFile:
             with suppress(*CORRUPT):
                 return _scored(line)
             return []
-        results = self._results.get(str(line.get("policy")), set())
+        results = self.results.get(str(line.get("policy")), set())
         if line.get("sample") != 0:  # the judge reads only first responses
             results = results - {JUDGE}
         row = _only(line, *OF_PROMPT, *OF_GENERATION, "response", "sample", *results)
         return [row] if isinstance(row.get("response"), str | list) else []
 
     @cached_property
-    def _results(self) -> dict[str, set[str]]:
+    def results(self) -> dict[str, set[str]]:
         """By policy, the columns that an evaluation has written. `read_run` reports a corrupt evaluation.json."""
         with suppress(OSError, *CORRUPT):
             stored = json.loads(self.path.with_name("evaluation.json").read_bytes())
@@ -54,6 +54,13 @@ class ResultFile:
             first, *others = stored["policies"]
             return {first: scores} | dict.fromkeys(others, scores | {JUDGE} if is_judged else scores)
         return {}
+
+
+def has_foreign_scores(file: Path) -> bool:
+    """Whether a file has the responses of a run without a reward, so that a column `score` is the dataset's."""
+    if file.name != RESPONSES or not is_run(file.parent):
+        return False
+    return not any("score" in columns for columns in ResultFile(file.parent).results.values())
 
 
 def _scored(line: Row) -> list[Row]:

@@ -30,6 +30,7 @@ from rlhf_cli.data.rows import (
 )
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
+from rlhf_cli.reporting.analysis.result_file import has_foreign_scores
 from rlhf_cli.reporting.tables import short_names
 from rlhf_cli.stages.annotate.samples import rows_of
 from rlhf_cli.stages.annotate.study import Item, ShownResponse, plan
@@ -117,6 +118,7 @@ def _read_responses(
     images: dict[str, ImageRef] = {}
     keys: dict[str, str] = {}  # only some of the files may have a prompt as a transcript
     for source in sources:  # one at a time, so that data.limit applies to each
+        is_unscored = any(map(has_foreign_scores, source.files))
         for _, row in parsed_rows(data, [source]):
             messages, responses = responses_of(row)
             prompt = None if messages is None else prompt_by_digest(messages, images)
@@ -124,7 +126,7 @@ def _read_responses(
                 raise DataError(f"{row.source}: a tool result has images, but the page shows only those of a prompt")
             raw_policy = row.columns.get("policy")
             policy = names[source.number] if raw_policy in (None, "") else str(raw_policy)
-            raw_score = row.columns.get("score")
+            raw_score = None if is_unscored else row.columns.get("score")
             score = float(raw_score) if isinstance(raw_score, int | float) else None
             columns = template_columns(row.columns)
             with_marks = json.dumps([prompt, columns | transcript_columns(messages) or None])
