@@ -20,7 +20,7 @@ from rlhf_cli.config.owners import training_owners
 from rlhf_cli.errors import ConfigError, Problem, within
 from rlhf_cli.options.schema import flatten
 from rlhf_cli.options.schema.edits import Keys, Whole, dotted, from_leaves, leaves
-from rlhf_cli.options.schema.options import filled
+from rlhf_cli.options.schema.env_texts import filled
 
 SLOWEST = 20.0  # seconds in which each pass must resolve ${...}; a pass takes about 0.25 s
 

@@ -9,7 +9,7 @@ from typing import Any
 from rlhf_cli.config.layers import Source
 from rlhf_cli.config.merge import Merged
 from rlhf_cli.options.schema.edits import option_in
-from rlhf_cli.options.schema.options import FromEnv
+from rlhf_cli.options.schema.env_texts import FromEnv
 
 OPTIONS = ("generation.stop", "data.row_format")
 ESCAPES = {r"\n": "\n", r"\\n": r"\n"}  # the second one is for text such as LaTeX's \newline

@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.data.parse.fields import as_text
-from rlhf_cli.options.schema.options import public
+from rlhf_cli.options.schema.env_texts import public
 
 if TYPE_CHECKING:  # it imports numpy, which the CLI process avoids
     from rlhf_cli.data.prompts.sequence import Prompt

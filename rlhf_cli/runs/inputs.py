@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.files import Stamps
 from rlhf_cli.options.schema import split_function
-from rlhf_cli.options.schema.options import FromEnv
+from rlhf_cli.options.schema.env_texts import FromEnv
 from rlhf_cli.runs.input_files import Input, current_stamps, differs, files_of
 from rlhf_cli.store.layout import is_run
 from rlhf_cli.store.locate import find_input

@@ -15,7 +15,7 @@ from rlhf_cli.common.presence import is_file
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.edits import contains
-from rlhf_cli.options.schema.options import REFERENCE, FromEnv, filled
+from rlhf_cli.options.schema.env_texts import REFERENCE, FromEnv, filled
 from rlhf_cli.options.schema.unread import reset_unread
 from rlhf_cli.runs.input_files import Input, files_of, named_inputs
 from rlhf_cli.runs.inputs import ComparedInput, StoredInput, Upcoming, set_path

@@ -11,7 +11,8 @@ from typing import Any
 from rlhf_cli.common.secrets import ARGUMENT, SECRET_NAME
 from rlhf_cli.options.schema import STAGES
 from rlhf_cli.options.schema.effects import is_among, neutral_options
-from rlhf_cli.options.schema.options import REFERENCE, FromEnv, collect, split_function
+from rlhf_cli.options.schema.env_texts import REFERENCE, FromEnv
+from rlhf_cli.options.schema.options import collect, split_function
 
 URL = re.compile(r"[\w+.-]+://")
 

@@ -19,7 +19,7 @@ from rlhf_cli.config.switches import SWITCHES
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.automatic.descriptions import composed_default
 from rlhf_cli.options.schema import STAGES, SftConfig, StageInfo, flatten, from_file, known_keys, to_dict
-from rlhf_cli.options.schema.options import variables
+from rlhf_cli.options.schema.env_texts import variables
 from rlhf_cli.runs.directory import freeze
 from tests.support.stored_runs import take_directory
 

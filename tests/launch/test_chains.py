@@ -28,7 +28,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import to_dict
-from rlhf_cli.options.schema.options import filled
+from rlhf_cli.options.schema.env_texts import filled
 from rlhf_cli.runs import manifest
 from rlhf_cli.runs.outdated import Outdated
 from rlhf_cli.runs.stored_run import StoredRun

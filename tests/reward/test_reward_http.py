@@ -24,7 +24,7 @@ from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.options.schema import RewardSourceConfig, build
-from rlhf_cli.options.schema.options import FromEnv
+from rlhf_cli.options.schema.env_texts import FromEnv
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.http import HttpSource
 from rlhf_cli.reward.shaping import REFUSED

@@ -15,7 +15,7 @@ import pytest
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict
-from rlhf_cli.options.schema.options import FromEnv
+from rlhf_cli.options.schema.env_texts import FromEnv
 from rlhf_cli.reporting.metrics import MetricsLog
 from rlhf_cli.runs import manifest
 from rlhf_cli.runs.comparison import require_resumable

@@ -2,6 +2,7 @@
 
 from rlhf_cli.options.schema.alarms import *
 from rlhf_cli.options.schema.data import *
+from rlhf_cli.options.schema.env_texts import *
 from rlhf_cli.options.schema.environment import *
 from rlhf_cli.options.schema.evaluation import *
 from rlhf_cli.options.schema.export import *

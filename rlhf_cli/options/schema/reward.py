@@ -10,7 +10,8 @@ from urllib.parse import urlsplit
 from rlhf_cli.errors import Problem, masked
 from rlhf_cli.options.schema import source_options
 from rlhf_cli.options.schema.data import TemplateName, template_problems
-from rlhf_cli.options.schema.options import IntOrAuto, Names, Options, UnsetInt, distinct, opt, public, unread
+from rlhf_cli.options.schema.env_texts import public
+from rlhf_cli.options.schema.options import IntOrAuto, Names, Options, UnsetInt, distinct, opt, unread
 from rlhf_cli.options.schema.source_types import RESPONSES_PER_TIMEOUT, SOURCE_TYPES, SourceType, type_of
 from rlhf_cli.options.schema.where import check_where
 
