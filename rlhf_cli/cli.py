@@ -23,7 +23,7 @@ from rlhf_cli.config.hints.messages import is_flag, unknown_flags, unknown_optio
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError, message
 from rlhf_cli.node.system import require_linux
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
-from rlhf_cli.options.schema.options import collect, nested
+from rlhf_cli.options.schema.building import collect, nested
 from rlhf_cli.reporting.next_commands import without_next_commands
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {

@@ -20,8 +20,9 @@ from rlhf_cli.options.automatic.rewards import KL_COEF
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.automatic.table import composed_inputs, composed_options
 from rlhf_cli.options.schema import STAGES, to_dict
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.options.schema.edits import option_in, with_options, with_values
-from rlhf_cli.options.schema.options import Unset, collect
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import read_manifest
 

@@ -18,7 +18,7 @@ from rlhf_cli.config.search_path import ConfigFile
 from rlhf_cli.data.rows import is_too_deep
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import DeepspeedConfig, StageInfo, flatten
-from rlhf_cli.options.schema.options import nested
+from rlhf_cli.options.schema.building import nested
 from rlhf_cli.options.schema.sections import mapping
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.artifacts import near

@@ -16,8 +16,9 @@ from rlhf_cli.config.merge import Merged
 from rlhf_cli.config.request import Draft
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import STAGES, to_dict
+from rlhf_cli.options.schema.building import type_defaults
 from rlhf_cli.options.schema.edits import option_in
-from rlhf_cli.options.schema.options import item_class, type_defaults
+from rlhf_cli.options.schema.options import item_class
 
 
 def compose_edited(

@@ -22,9 +22,10 @@ from rlhf_cli.config.search_path import ConfigFile, SearchPath, is_shipped_group
 from rlhf_cli.config.spelling import Spelling, aliased, canonical, conflicts
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import STAGES, StageInfo, flatten
+from rlhf_cli.options.schema.building import nested, united
 from rlhf_cli.options.schema.edits import Whole, from_leaves
 from rlhf_cli.options.schema.env_texts import FromEnv
-from rlhf_cli.options.schema.options import nearest, nested, united
+from rlhf_cli.options.schema.options import nearest
 
 VARS = "vars"
 BY_STAGE = "stages"

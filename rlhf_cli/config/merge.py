@@ -15,6 +15,7 @@ from rlhf_cli.config.layers import VARS, Layer, Source, split_unknown
 from rlhf_cli.config.spelling import Spelling, aliased
 from rlhf_cli.errors import Problem
 from rlhf_cli.options.schema import StageInfo, to_dict
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.options.schema.edits import (
     ABSENT,
     Keys,
@@ -27,7 +28,6 @@ from rlhf_cli.options.schema.edits import (
     overlap,
     value_at,
 )
-from rlhf_cli.options.schema.options import collect
 
 OF_RUNS = (Source.INHERITED, Source.STORED)
 

@@ -10,9 +10,10 @@ from rlhf_cli.config.merge import Merged
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.automatic.lengths import MAX_RESPONSE_LENGTH, RESPONSE
 from rlhf_cli.options.schema import STAGES, to_dict
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.evaluation import EvaluationRewardConfig
-from rlhf_cli.options.schema.options import AUTO, collect, known_length
+from rlhf_cli.options.schema.options import AUTO, known_length
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.manifest import with_derived_values
 

@@ -16,9 +16,9 @@ from rlhf_cli.options.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZE
 from rlhf_cli.options.automatic.rule import Phase, is_automatic
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import STAGES, StageInfo, flatten, public, to_dict, written
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
-from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.stages.ppo import AUTO_CAP
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.runs.variables import map_strings, strings

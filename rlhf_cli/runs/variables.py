@@ -10,9 +10,10 @@ from typing import Any
 
 from rlhf_cli.common.secrets import ARGUMENT, SECRET_NAME
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.env_texts import REFERENCE, FromEnv
-from rlhf_cli.options.schema.options import collect, split_function
+from rlhf_cli.options.schema.options import split_function
 
 URL = re.compile(r"[\w+.-]+://")
 

@@ -15,8 +15,9 @@ from rlhf_cli.config.recipes import default_choices, options, recipes
 from rlhf_cli.config.show import show_config
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import STAGES, flatten
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.options.schema.edits import option_in
-from rlhf_cli.options.schema.options import collect, fixed_choices
+from rlhf_cli.options.schema.options import fixed_choices
 
 CANDIDATES = [True, False, 3, 5, 0.25, 4096, "text", ["text"], [3, 5], [0.25, 0.5], {"name": 3}, {"prompt": "text"}]
 CANDIDATES += [[{"path": "org/other"}], [{"pattern": "x"}]]

@@ -25,7 +25,7 @@ from rlhf_cli.data.read.sources import open_source, open_sources
 from rlhf_cli.data.rows import RowError
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.options.schema import DataConfig, SftConfig, SourceConfig
-from rlhf_cli.options.schema.options import nested
+from rlhf_cli.options.schema.building import nested
 from tests.support.notices import record_notices
 from tests.support.tables import read_rows, write_table
 

@@ -12,7 +12,7 @@ import yaml
 
 from rlhf_cli.config.layers import FREE_FORM
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.options.schema.options import collect, nested
+from rlhf_cli.options.schema.building import collect, nested
 from tests.support.advised import LITERAL, OVERRIDE, PACKAGE, strings
 
 SHARED_BY = {

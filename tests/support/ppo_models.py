@@ -20,7 +20,7 @@ from rlhf_cli.errors import RlhfError
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import PpoConfig
-from rlhf_cli.options.schema.options import build
+from rlhf_cli.options.schema.building import build
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.training.rl.forward import measure_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.training.rl.models import Models

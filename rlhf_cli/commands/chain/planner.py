@@ -29,7 +29,7 @@ from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.worker import plan_stage
 from rlhf_cli.options.automatic.composed import planning
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.runs.input_files import named_inputs
 from rlhf_cli.runs.inputs import set_path
 from rlhf_cli.training.plan.choice import chain_details, chain_forecasts

@@ -22,9 +22,9 @@ from rlhf_cli.data.kept_images import IMAGES
 from rlhf_cli.distributed.process import FailureReport, read_failures
 from rlhf_cli.errors import DataError, RlhfError, message
 from rlhf_cli.options.schema import flatten, public
+from rlhf_cli.options.schema.building import collect
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.options.schema.effects import is_among, neutral_options
-from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.reward import OWN_MOMENTS
 from rlhf_cli.options.schema.source_types import type_of
 from rlhf_cli.options.schema.stages.info import Panel

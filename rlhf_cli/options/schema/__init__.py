@@ -1,6 +1,7 @@
 """What a config may say: one dataclass per section, with defaults, meanings, allowed values and checks."""
 
 from rlhf_cli.options.schema.alarms import *
+from rlhf_cli.options.schema.building import *
 from rlhf_cli.options.schema.data import *
 from rlhf_cli.options.schema.env_texts import *
 from rlhf_cli.options.schema.environment import *

@@ -7,8 +7,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from rlhf_cli.options.schema.building import collect, to_dict, type_defaults
 from rlhf_cli.options.schema.edits import contains
-from rlhf_cli.options.schema.options import Unread, collect, to_dict, type_defaults
+from rlhf_cli.options.schema.options import Unread
 
 
 def reset_unread(schema: type, values: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

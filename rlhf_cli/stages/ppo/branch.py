@@ -14,7 +14,8 @@ from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.options.automatic.facts import EPISODES
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.schema import PpoConfig, to_dict
-from rlhf_cli.options.schema.options import Unset, collect
+from rlhf_cli.options.schema.building import collect
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.options.schema.source_types import GRADING, regraded_types
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import RunningMoments

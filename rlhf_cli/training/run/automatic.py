@@ -22,8 +22,8 @@ from rlhf_cli.options.automatic.lengths import RESPONSE, SEQUENCE
 from rlhf_cli.options.automatic.optimization import ROLLOUT_BATCH
 from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.options.automatic.rule import Facts, Phase
+from rlhf_cli.options.schema.building import check
 from rlhf_cli.options.schema.edits import option_in, with_values
-from rlhf_cli.options.schema.options import check
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import inspect_model
 from rlhf_cli.reward.model.reader import reader_without_weights

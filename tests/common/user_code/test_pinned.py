@@ -11,7 +11,7 @@ from rlhf_cli.common.user_code import import_afresh, import_name
 from rlhf_cli.common.user_code.pinned import pin
 from rlhf_cli.environment.sessions import Session, ToolServer
 from rlhf_cli.options.schema import EnvironmentConfig
-from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.building import collect
 
 TOOL = "def scaled():\n    from pinned_scale import SCALE\n    return 2 * SCALE\n"
 
