@@ -33,7 +33,7 @@ from rlhf_cli.options.schema.reward import RlRewardConfig
 from rlhf_cli.options.schema.verifiers import check_verifier
 from rlhf_cli.runs.checkpoint_models import prepare_branch_point, prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.runs.stored_run import StoredRun
-from rlhf_cli.store import artifacts
+from rlhf_cli.store import artifacts, compatibility
 from rlhf_cli.store.artifacts import Artifact
 from rlhf_cli.store.branch_point import critic_of, is_branch_point
 from rlhf_cli.store.judgements import has_judgements
@@ -357,7 +357,7 @@ def _check_scores(
     """The label that is wanted of a classifier, and the moments to normalise with, as far as the files tell them."""
     if found.labels is not None:
         try:
-            artifacts.choose_label(source, found.labels)
+            compatibility.choose_label(source, found.labels)
         except ModelError as error:
             problems.add(key, str(error))
     needs_moments = reward.normalizes_models and not (isinstance(reward, RlRewardConfig) and reward.lone_model)
@@ -474,11 +474,11 @@ def _check_lengths(
 
 def _why_no_reader(found: Artifact, policy: Artifact, config: schema.RlConfig, reason: str) -> str | None:
     """A model beside the policy that reads its tokens needs its tokenizer and template. reason: why it reads them."""
-    mismatch, theirs = artifacts.token_mismatch(policy, found), found.template
+    mismatch, theirs = compatibility.token_mismatch(policy, found), found.template
     ours = policy.template if config.data.template == "auto" else config.data.template
     # The run compares the text of a tokenizer's template or a template file.
     is_builtin = {ours, theirs} <= {"hh", "chatml", "chatml_tools", "alpaca", "none"}
-    may_differ = found.kind == "reward" and artifacts.differ_by_rows(theirs, ours)
+    may_differ = found.kind == "reward" and compatibility.differ_by_rows(theirs, ours)
     if mismatch:
         wrong = f"has a different tokenizer from the policy {policy.named} ({mismatch})"
         advice = "use a model trained from the policy or from its base model (rlhf sft, rlhf rm)"
@@ -497,7 +497,7 @@ def _check_shared_base(problems: Problems, config: schema.RlConfig, policy: Arti
     reason = f"with {sharing}=hydra they share their embeddings"
     advice = f"`rlhf rm model.path={policy.named} lora=r16` (not merged), or use {sharing}=separate"
     for key, _, found in rewards:
-        if found.is_adapter and not artifacts.is_trained_on(found, policy.base or policy.path):
+        if found.is_adapter and not compatibility.is_trained_on(found, policy.base or policy.path):
             wanted = f"with {sharing}=hydra it must be the policy's base {policy.base or policy.named}"
             problems.add(key, f"{found.named} was trained on {found.base}, but {wanted}: {advice}")
         elif found.is_adapter and (misfit := _why_no_reader(found, policy, config, reason)):
@@ -526,7 +526,7 @@ def _check_critic(
             problems.add(key, f"reward: {wrong}; use policy, or a path")
     unfit = []
     for found in candidates:
-        if why := artifacts.why_no_critic(found, config):
+        if why := compatibility.why_no_critic(found, config):
             unfit.append(Problem(key, f"{found.named} {why}; or use ppo.critic=policy"))
         elif misfit := _why_no_reader(found, policy, config, reason):
             unfit.append(Problem(key, misfit))

@@ -23,7 +23,8 @@ from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import TRACEBACK_VARIABLE
 from rlhf_cli.launch import worker
-from rlhf_cli.store.artifacts import find, token_mismatch
+from rlhf_cli.store.artifacts import find
+from rlhf_cli.store.compatibility import token_mismatch
 from tests.support.command_line import RLHF
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.reward_models import write_adapter, write_decoder, write_policy, write_run

@@ -27,7 +27,8 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.reward.model.unrecorded_format import with_trained_format
-from rlhf_cli.store.artifacts import OWN_CLASS, Artifact, at_key, choose_label, locate
+from rlhf_cli.store.artifacts import OWN_CLASS, Artifact, at_key, locate
+from rlhf_cli.store.compatibility import choose_label
 from rlhf_cli.store.stored_heads import GENERATES, find_head, stored_moments
 
 

@@ -28,7 +28,7 @@ from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import inspect_model
 from rlhf_cli.reward.model.reader import reader_without_weights
 from rlhf_cli.runs.stored_run import StoredRun
-from rlhf_cli.store import artifacts
+from rlhf_cli.store import artifacts, compatibility
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.stored_heads import stored_moments
 
@@ -147,7 +147,7 @@ def _reward_context(config: Any) -> int:
 def _shares_tokenizer(reward_model: str, config: schema.RlConfig) -> bool:
     try:
         policy = artifacts.find(str(config.model.path), "policy")
-        return not artifacts.token_mismatch(policy, artifacts.find(reward_model, "reward"))
+        return not compatibility.token_mismatch(policy, artifacts.find(reward_model, "reward"))
     except ModelError:
         return False
 

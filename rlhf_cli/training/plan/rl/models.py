@@ -20,7 +20,8 @@ from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options.schema import LoraConfig, RlConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import labels_of
-from rlhf_cli.store.artifacts import at_key, choose_label, has_tokenizer, locate
+from rlhf_cli.store.artifacts import at_key, has_tokenizer, locate
+from rlhf_cli.store.compatibility import choose_label
 from rlhf_cli.training.plan.fit import Memo
 from rlhf_cli.training.plan.rl.sources import check_lengths, find_critic, find_paths
 from rlhf_cli.training.run.data.inputs import TokenizerBundle

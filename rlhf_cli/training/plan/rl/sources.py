@@ -20,8 +20,9 @@ from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.model.info import head_rows
-from rlhf_cli.store.artifacts import Artifact, differ_by_rows, find, find_model, find_readable, locate, why_no_critic
+from rlhf_cli.store.artifacts import Artifact, find, find_model, find_readable, locate
 from rlhf_cli.store.branch_point import critic_of
+from rlhf_cli.store.compatibility import differ_by_rows, why_no_critic
 from rlhf_cli.training.run.data.images import image_mismatch
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 from rlhf_cli.training.run.model.build import check_rows
