@@ -27,7 +27,7 @@ from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.plan.predict import Device, Prediction, predict_grpo, predict_sft
 from rlhf_cli.training.plan.rl.dry_run import NO_ROOM_FOR_VLLM
-from rlhf_cli.training.plan.supervised import planned_dtype
+from rlhf_cli.training.plan.shells import planned_dtype
 
 
 class Result(NamedTuple):

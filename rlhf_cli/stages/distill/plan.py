@@ -9,7 +9,7 @@ from rlhf_cli.options.schema import DistillConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.training.plan.rl.dry_run import show_plan
-from rlhf_cli.training.plan.supervised import Rows
+from rlhf_cli.training.plan.tables import Rows
 from rlhf_cli.training.run.automatic import start_dry_run
 from rlhf_cli.training.run.data.images import for_data
 from rlhf_cli.training.run.data.inputs import load_policy_bundle, prepare_rows

@@ -9,7 +9,7 @@ from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.branch import branch_state
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.training.plan.rl.dry_run import show_plan
-from rlhf_cli.training.plan.supervised import Rows
+from rlhf_cli.training.plan.tables import Rows
 from rlhf_cli.training.run.automatic import start_dry_run
 
 

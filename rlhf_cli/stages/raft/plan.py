@@ -8,7 +8,7 @@ from rlhf_cli.options.schedule import warmup_steps
 from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.training.plan.rl.dry_run import show_plan
-from rlhf_cli.training.plan.supervised import Rows
+from rlhf_cli.training.plan.tables import Rows
 from rlhf_cli.training.run.automatic import start_dry_run
 
 

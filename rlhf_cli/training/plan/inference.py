@@ -26,7 +26,8 @@ from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm
 from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.training.plan import cost, fit
 from rlhf_cli.training.plan.fit import gib
-from rlhf_cli.training.plan.supervised import Rows, num_ranks, planned_dtype
+from rlhf_cli.training.plan.shells import planned_dtype
+from rlhf_cli.training.plan.tables import Rows, num_ranks
 from rlhf_cli.training.plan.tensor_parallel import VllmWork, count_node_ranks, planned_node_ranks
 
 WritingStageConfig = schema.GenerateConfig | schema.EvaluateConfig

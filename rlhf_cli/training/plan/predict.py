@@ -19,7 +19,7 @@ from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.options.schema import PpoConfig, SftConfig
 from rlhf_cli.reporting.metrics import flops_per_token, measured_peak_flops
 from rlhf_cli.training.plan.rl.memory import Estimate
-from rlhf_cli.training.plan.supervised import planned_dtype
+from rlhf_cli.training.plan.shells import planned_dtype
 from rlhf_cli.training.run.data.inputs import load_policy_bundle
 
 TRAINING_EFFICIENCY = 0.55  # of the matrix throughput, with the recomputation of gradient checkpointing counted

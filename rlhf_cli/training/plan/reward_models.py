@@ -23,7 +23,7 @@ from rlhf_cli.reward.model.info import source_errors
 from rlhf_cli.reward.model.passes import ROW_TOKENS, rows_per_pass
 from rlhf_cli.store.artifacts import locate
 from rlhf_cli.training.plan.fit import gib
-from rlhf_cli.training.plan.supervised import Rows
+from rlhf_cli.training.plan.tables import Rows
 
 
 class RewardModel(NamedTuple):

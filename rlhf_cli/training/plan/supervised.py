@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import torch
-from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data import batches
@@ -24,18 +23,15 @@ from rlhf_cli.distributed.ranks import GENERATION, LOADING, REFERENCE, TRAINING
 from rlhf_cli.models.architecture import context_length, hidden_size
 from rlhf_cli.models.kernels import warn_of_missing_kernels
 from rlhf_cli.models.layout.packing import check_packing
-from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
-from rlhf_cli.models.load import meta_model, resolve_dtype
+from rlhf_cli.models.layout.sequence_shard import check_split
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.estimate import MemoryEstimate, TrainingMemory
-from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.options import schedule
 from rlhf_cli.options.automatic.facts import LABEL_TOTALS, LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
 from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schedule import warmup_steps
-from rlhf_cli.options.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig, TrainConfig
+from rlhf_cli.options.schema import SupervisedConfig, TextDataConfig
 from rlhf_cli.options.schema.options import AUTO, Unset
-from rlhf_cli.options.schema.stages.rl import RlTrainConfig
 from rlhf_cli.reporting.display import Display
 from rlhf_cli.training.plan import cost, fit, overrides
 from rlhf_cli.training.plan.choice import details_stream, finish_dry_run, plan_dry_run, plan_run
@@ -44,6 +40,8 @@ from rlhf_cli.training.plan.fit import gib
 from rlhf_cli.training.plan.overrides import GENERATION_BATCH, Overrides
 from rlhf_cli.training.plan.recomputation import LargestPass
 from rlhf_cli.training.plan.search import Needs, PassOptions
+from rlhf_cli.training.plan.shells import attention_shell, frozen_parameters, planned_dtype, why_unsplittable
+from rlhf_cli.training.plan.tables import Rows, describe_passes, describe_sizes, describe_storage
 from rlhf_cli.training.run.advice import few_steps, length_in_epochs
 from rlhf_cli.training.run.automatic import apply_phase, start_dry_run
 from rlhf_cli.training.run.data.images import describe_images, for_data, has_images, most_image_tokens
@@ -61,10 +59,7 @@ from rlhf_cli.training.run.data.tax_text import describe_tax_text, load_tax_text
 from rlhf_cli.training.run.model.build import check_rows, model_config, model_start
 from rlhf_cli.training.run.model.start import Start, describe_adapter, find_start, loads_unsharded
 from rlhf_cli.training.run.model.untrained_tokens import describe_check
-from rlhf_cli.training.run.saving.schedule import num_kept
 from rlhf_cli.training.run.session import Run
-
-Rows = list[tuple[str, str]]
 
 
 def dry_run(
@@ -365,72 +360,3 @@ def describe_lora(config: SupervisedConfig, architecture: Any) -> Rows:
     if config.model.path is not None:
         start = find_start(config.model.path, config.model.revision, "policy", "reward")
     return [("LoRA", describe_adapter(architecture, config, start))]
-
-
-# --- what the dry runs of all stages use
-
-
-def planned_dtype(model: ModelLoadingConfig, for_gpu: bool) -> torch.dtype:
-    """Return the precision that the run would have on this node's GPUs. GPUs elsewhere are assumed to have bf16."""
-    if for_gpu and torch.cuda.is_available() and torch.cuda.device_count():
-        return resolve_dtype(model.dtype, torch.device("cuda"))
-    return resolve_dtype("bf16" if for_gpu and model.dtype == "auto" else model.dtype, torch.device("cpu"))
-
-
-def attention_shell(architecture: PretrainedConfig, model: ModelLoadingConfig) -> PreTrainedModel:
-    """The model without weights, with the attention implementation that the run would use."""
-    return memory.training_shell(architecture, model.attn_implementation)
-
-
-def why_unsplittable(architecture: PretrainedConfig, model: ModelLoadingConfig) -> str | None:
-    """Why train.sequence_parallel would reject this model, or None."""
-    return why_not_split(attention_shell(architecture, model))
-
-
-def frozen_parameters(architecture: PretrainedConfig) -> tuple[int, int]:
-    """The parameters of a model, and those that are gathered at a time if it is frozen and sharded."""
-    shell = meta_model(architecture)
-    return count_parameters(shell).total, memory.frozen_live(shell)
-
-
-def describe_passes(train: TrainConfig | RlTrainConfig, size: int, unit: str, world_size: int, kind: str = "") -> str:
-    """Say how a step's `size` rows are divided among ranks and passes. `kind` follows the size of a micro-batch."""
-    count = train.data_size(world_size)
-    ranks = num_ranks(world_size)
-    if train.sequence_parallel > 1:
-        ranks = f"{count} {'group' if count == 1 else 'groups'} of {train.sequence_parallel} ranks"
-    if isinstance(train.micro_batch_tokens, int):
-        return f"{size} {unit} per step on {ranks}, in passes of at most {train.micro_batch_tokens:,} tokens"
-    accumulation = math.ceil(size / (train.micro_batch_size * count))
-    sign = "=" if accumulation * train.micro_batch_size * count == size else "<="
-    return f"{size} {unit} per step {sign} {train.micro_batch_size}{kind} x {ranks} x {accumulation} accumulation"
-
-
-def describe_sizes(sizes: Mapping[str, int]) -> str:
-    return ", ".join(f"{name} {'-' * (count < 0)}{gib(abs(count))}" for name, count in sizes.items() if count)
-
-
-def describe_storage(host: int, loading: int, checkpoint: int, train: Any, for_vllm: int = 0) -> Rows:
-    """The dry run's lines about CPU memory and disk space.
-
-    Args:
-        host: Bytes that each rank offloads to CPU memory.
-        loading: Bytes of a model that each rank loads there before it is sharded.
-        train: Settings with `save_every` and `keep_checkpoints`.
-        for_vllm: Bytes of the weights that each node keeps for vLLM.
-    """
-    saved = f"{num_kept(train.save_every, train.keep_checkpoints)} kept"
-    if not train.save_every:
-        saved += ", written every half hour"
-    if isinstance(train.save_every, Unset):
-        saved += "; spaced to take at most 5% of the time (train.save_every=auto)"
-    offloaded = f"{gib(host)} per rank, offloaded" if host else "nothing offloaded"
-    if loading:
-        offloaded += f"; {gib(loading)} per rank while the model loads"
-    if for_vllm:
-        offloaded += f"; {gib(for_vllm)} per node for vLLM's weights"
-    return [("CPU memory", offloaded), ("one checkpoint", f"{gib(checkpoint)}, {saved}")]
-
-
-def num_ranks(count: int) -> str:
-    return "1 rank" if count == 1 else f"{count} ranks"

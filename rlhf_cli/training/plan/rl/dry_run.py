@@ -53,7 +53,8 @@ from rlhf_cli.training.plan.rl.response_room import has_room, room_facts, with_p
 from rlhf_cli.training.plan.rl.reward_rows import check_reward_models, check_reward_rows
 from rlhf_cli.training.plan.rl.workload import RlWorkload
 from rlhf_cli.training.plan.search import Hardware
-from rlhf_cli.training.plan.supervised import Rows, attention_shell, describe_passes, planned_dtype
+from rlhf_cli.training.plan.shells import attention_shell, planned_dtype
+from rlhf_cli.training.plan.tables import Rows, describe_passes
 from rlhf_cli.training.plan.tensor_parallel import count_node_ranks
 from rlhf_cli.training.run.advice import few_steps, length_in_iterations
 from rlhf_cli.training.run.automatic import apply_phase

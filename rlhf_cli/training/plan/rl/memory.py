@@ -40,7 +40,8 @@ from rlhf_cli.training.plan.recomputation import LargestPass
 from rlhf_cli.training.plan.rl.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
 from rlhf_cli.training.plan.rl.sources import AT_REST, frozen_placement, reference_placement
 from rlhf_cli.training.plan.search import VllmFractions
-from rlhf_cli.training.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, planned_dtype
+from rlhf_cli.training.plan.shells import frozen_parameters, planned_dtype
+from rlhf_cli.training.plan.tables import Rows, describe_sizes, describe_storage
 from rlhf_cli.training.plan.tensor_parallel import VllmWork, planned_node_ranks
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 

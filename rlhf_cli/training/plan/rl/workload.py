@@ -26,7 +26,7 @@ from rlhf_cli.training.plan.recomputation import LargestPass
 from rlhf_cli.training.plan.rl.memory import Estimate
 from rlhf_cli.training.plan.rl.models import find_models
 from rlhf_cli.training.plan.search import Needs, PassOptions
-from rlhf_cli.training.plan.supervised import planned_dtype, why_unsplittable
+from rlhf_cli.training.plan.shells import planned_dtype, why_unsplittable
 from rlhf_cli.training.plan.tensor_parallel import MIN_SPLIT_GAIN
 from rlhf_cli.training.run.data.inputs import TokenizerBundle
 
