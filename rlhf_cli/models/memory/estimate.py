@@ -55,8 +55,8 @@ DEFAULT_BUCKET = 500_000_000  # DeepSpeed's reduce_bucket_size, in elements
 DEFAULT_LIVE = 1_000_000_000  # its stage3_max_reuse_distance: so many parameters stay gathered
 LIBRARIES = 560 * 2**20  # resident in a rank that trains a tiny model
 NF4_BYTES = 4.127 / 8  # per weight of a linear layer, with double quantisation (arXiv 2305.14314, section 3)
-# Of a GPU's memory, what generation.batch_size=auto leaves alone: buffers of NCCL and other libraries, the keys of one
-# layer where attention needs a copy, and gaps between tensors.
+# Of a GPU's memory, what generation leaves alone: buffers of NCCL and other libraries, the keys of one layer where
+# attention needs a copy, and gaps between tensors.
 SPARE = 0.1
 PAGE_TOKENS = 64  # of a page of the built-in engine's KV cache
 

@@ -76,7 +76,7 @@ class ParallelConfig(Options):
     )
     profile_step: int | None = opt(
         None,
-        "write torch's profiler trace of this step or RL iteration, at most the last, to logs/",
+        "write torch's profiler trace of this step or RL iteration, at most the last planned, to logs/",
         ge=1,
         affects_result=False,
     )

@@ -366,7 +366,7 @@ class Estimate:
             return {"vLLM": taken, "offloaded": -self.offloaded}
         sequences = self.concurrent_responses
         num_requests = self.num_in_flight
-        is_fixed = sampling.batch_size != "auto" or self.on_cpu  # otherwise the engine takes only what fits
+        is_fixed = sampling.batch_size != "auto" or self.on_cpu  # a plan makes room for the user's number
         if self.config.generates_ahead and is_fixed:
             num_requests += self._share(self.config.eval.num_responses)
             sequences = min(num_requests, CPU_ROWS if sampling.batch_size == "auto" else sampling.batch_size)
