@@ -238,4 +238,4 @@ def test_the_report_finds_the_copies_of_a_run_that_was_moved(generated, tmp_path
     responses.write_text(responses.read_text().replace(json.dumps(str(folder / "generate"))[1:-1], "/gone"))
     page = render([read_run(moved, "moved")])
     assert page.count("<img") == 2
-    assert page.count('dir="auto">What?<') == 2
+    assert page.count(">What?<") == 2
