@@ -205,8 +205,9 @@ def _supervised_cases(folder: Path, num_ranks: int, has_nf4: bool) -> list[Case]
     same_windows = (checks.same_as("windows", "loss", "grad_norm"),)
     rebuilt = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.gain_of("experts_zero2"))
     same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
+    plain_dpo = [*dpo, "dpo.sft_coef=0"]  # so few rows would get an SFT term, and the first loss would not be ln 2
     if has_nf4:
-        qlora = [*_with_layout(dpo, "zero2"), "lora=r16", "model.quantization=nf4", "optim.lr=1e-3"]
+        qlora = [*_with_layout(plain_dpo, "zero2"), "lora=r16", "model.quantization=nf4", "optim.lr=1e-3"]
         cases.append(Case("qlora", "dpo", qlora, (has_gradients, checks.dpo_learns)))
     return [
         *cases,
@@ -217,7 +218,7 @@ def _supervised_cases(folder: Path, num_ranks: int, has_nf4: bool) -> list[Case]
         Case("experts_zero2", "sft", moe),
         Case("experts_zero3", "sft", [*moe, ZERO3], same_experts, "experts_zero2"),
         Case("without_factored_experts", "sft", [*moe, "lora.factored_experts=false"], rebuilt, "experts_zero2"),
-        Case("dpo", "dpo", dpo, (checks.dpo_learns,)),
+        Case("dpo", "dpo", plain_dpo, (checks.dpo_learns,)),
         Case("kto", "kto", dpo, (checks.kto_learns,)),
     ]
 

@@ -33,7 +33,7 @@ CPU = Device("CPU", None, 1e12, 1e10)
 @pytest.mark.parametrize(
     ("chain", "timed", "others"),
     [
-        ([], ["grpo_lora"], []),
+        ([], ["grpo_lora"], ["dpo"]),
         (["chain_sft", "chain_rm", "chain_merge", "chain_ppo", "chain_raft"], ["sft_zero3", "grpo_lora"], ["tools"]),
     ],
     ids=["few", "many"],
