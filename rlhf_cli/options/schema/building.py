@@ -46,7 +46,7 @@ def build(cls: type, values: Mapping[str, Any]) -> Any:
 
 
 def collect(cls: type, values: Mapping[str, Any]) -> tuple[Any, list[Problem], list[Problem]]:
-    """Like build, but goes on: (config, what does not fit, what the sections' checks find in the rest).
+    """Like `build`, but return the config, the invalid values, and the problems that the sections' checks find.
 
     In the config an option that does not fit has its default.
     """
