@@ -16,6 +16,7 @@ from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.store.decision import Fact
 from rlhf_cli.store.judgements import has_judgements, has_stale_results
 from rlhf_cli.store.layout import has_checkpoint, has_iterations, has_parts
+from rlhf_cli.store.upgrade import retyped_tables
 
 
 class Command(Protocol):
@@ -106,6 +107,9 @@ def require_resumable(run: StoredRun, values: dict[str, Any], upcoming: Upcoming
     """
     if not (has_checkpoint(run.path) or has_iterations(run.path)):
         return
+    if values["resume"] != "edited" and (tables := retyped_tables(run.manifest, values)):
+        problem = f"the code of {run.path} now gets the numbers in {tables[0]} as values, and no longer also as text"
+        raise CheckpointError(f"{problem}; adapt it if it expects strings, and set resume=edited")
     for named, state in run.compare_inputs(values, upcoming):
         is_frozen = named.kind in ("model", "base") and (named.option != "model.path" or reads_model_again(values))
         if state == "upcoming" and (is_frozen or named.kind == "data"):

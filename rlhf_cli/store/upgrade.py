@@ -204,14 +204,20 @@ def listed_weights(manifest: Mapping[str, Any]) -> list[str]:
 UNKNOWN_PARSER: Values = {"parser": None, "entry": None, "options": {}}
 
 
-def resumed_manifest(manifest: Mapping[str, Any], config: Mapping[str, Any]) -> Values:
-    """Return the manifest that a resume stores. Before 0.11.0, code got a table's cells as both text and values."""
+def retyped_tables(manifest: Mapping[str, Any], config: Mapping[str, Any]) -> list[str]:
+    """Return the tables whose cells a run's code has got as both text and values, as it did before 0.11.0."""
     sources = _entries(option_in(config, "reward.sources"))
     has_function = any(source.get("type") == "function" for source in sources)
     has_code = has_function or option_in(config, "environment.factory") or option_in(config, "environment.agent")
     had_both = _numbers(manifest.get("started_by")) < [0, 11] and option_in(config, "data.cell_types") == AUTO
-    tables = [source["path"] for source in _entries(manifest["data"]) if source.get("cell_types")]
-    changes = [f"{path}: each cell is now either text or a value" for path in tables if had_both and has_code]
+    if is_current(manifest) or not (had_both and has_code):
+        return []
+    return [source["path"] for source in _entries(manifest["data"]) if source.get("cell_types")]
+
+
+def resumed_manifest(manifest: Mapping[str, Any], config: Mapping[str, Any]) -> Values:
+    """Return the manifest that a resume stores."""
+    changes = [f"{path}: each cell is now either text or a value" for path in retyped_tables(manifest, config)]
     added = [{"time": None, "changes": changes}] if changes else []
     return {**manifest, "schema_version": MANIFEST_VERSION, "data_changes": [*manifest["data_changes"], *added]}
 

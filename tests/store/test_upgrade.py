@@ -118,10 +118,15 @@ def test_cells_that_were_both_text_and_values_are_changed_data(release, name, ce
     run_dir = Path("runs", name)
     update_manifest(run_dir, data=[read_manifest(run_dir)["data"][0] | {"cell_types": cell_types}])
     assert read_manifest(run_dir)["data_changes"] == []
+    rewind(run_dir)
+    stage, *words = read_json(release, "commands.json")[name]
+    assert step_of(stage, *words) is (Step.REFUSE if is_changed else Step.RESUME)
+    assert step_of(stage, *words, "resume=edited") is Step.RESUME
     for _ in range(2):
         run = StoredRun.open(run_dir)
         acquire(run, run.config, is_new=False).close()
     assert len(read_manifest(run_dir)["data_changes"]) == is_changed
+    assert step_of(stage, *words) is Step.RESUME
 
 
 @pytest.mark.parametrize(("stored", "expected"), [({}, [("length_drop", 2)]), ({"alarms": []}, [])])
