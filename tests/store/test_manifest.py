@@ -25,7 +25,7 @@ from tests.support.reward_models import write_run
 
 def start(run_dir, values):
     """Do what rank 0 does first."""
-    require_resumable(StoredRun.open(run_dir), values)
+    require_resumable(StoredRun.open(run_dir), {"resume": "auto"} | values)
     return manifest.begin(run_dir, values, 1)
 
 
