@@ -274,3 +274,12 @@ def test_programs_that_differ_make_the_comparison_void() -> None:
     assert disagreements({"ours": first(1.06), "trl": first(0.5)}, 64) == []
     (doubt,) = disagreements({"ours": first(1.07), "trl": first(0.5)}, 64)
     assert doubt.endswith("standard errors of 0.1414")
+
+
+def test_a_decoding_step_is_compared_with_reading_the_weights_and_the_cache():
+    words = [str(BENCHMARKS / "decoding_step.py"), "--size", "tiny", "--batches", "4x500"]
+    (row,) = rows(printed(words, {}, Path()))
+    weights = 2 * (4 * 128 * 128 + 3 * 128 * 256) + 8192 * 128  # two blocks and the head
+    cache = 4 * (500 + 8) * 2 * 2 * 128  # keys and values in two blocks, after eight steps
+    assert float(row["MB to read"]) == pytest.approx(2 * (weights + cache) / 1e6, abs=0.01)
+    assert float(row["step ÷ read time"]) > 0
