@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measure the Shakespeare pipeline (scripts/README.md): PPO and RAFT with two seeds, on unseen openings.
+# Measure the Shakespeare pipeline (scripts/README.md): PPO and RAFT, on unseen openings.
 # It takes the variables and arguments of scripts/shakespeare.sh. Run it again to resume.
 #
 #   scripts/benchmarks/shakespeare.sh
@@ -12,16 +12,9 @@ JUDGE=distilbert/distilbert-base-uncased-finetuned-sst-2-english
 benchmarks="$(dirname "${BASH_SOURCE[0]}")"
 source "$benchmarks/../chain.sh"
 
+"$benchmarks/../shakespeare.sh" "$@"
 policies="'$RUNS/sft'"
-for seed in 1 2; do
-    RL_SEED=$seed "$benchmarks/../shakespeare.sh" "$@"
-    for name in $ALIGN; do policies+=", '$RUNS/${name}_$seed'"; done
-    if [[ -z "${PRETRAINED:-}" ]]; then # this model reaches the published score only with a weaker KL penalty
-        weak="$RUNS/ppo_weak_penalty_$seed"
-        ALIGN=ppo RL_SEED=$seed PPO_ARGS="${PPO_ARGS:-} ppo.kl_coef=0.01 run_dir='$weak'" "$benchmarks/../shakespeare.sh" "$@"
-        policies+=", '$weak'"
-    fi
-done
+for name in $ALIGN; do policies+=", '$RUNS/$name${RL_SEED:+_$RL_SEED}'"; done
 
 # These lines are in the last 3% of Tiny Shakespeare. Every stage holds out at least the last 5%, and RL evaluates on
 # the first lines of those. Eight words keep an opening of eight tokens within its line.
