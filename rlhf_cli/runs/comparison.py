@@ -101,15 +101,15 @@ def _describe(entry: ComparedInput) -> str:
 
 
 def require_resumable(run: StoredRun, values: dict[str, Any], upcoming: Upcoming | None = None) -> None:
-    """Raise CheckpointError if saved training would continue with other frozen models or other code.
+    """Raise CheckpointError if saved work would continue with other frozen models or other code.
 
     The ranks ask again, since they may restart days later. They alone can compare data, by its tokens.
     """
-    if not (has_checkpoint(run.path) or has_iterations(run.path)):
-        return
-    if values["resume"] != "edited" and (tables := retyped_tables(run.manifest, values)):
+    if run.has_saved_work and values["resume"] != "edited" and (tables := retyped_tables(run.manifest, values)):
         problem = f"the code of {run.path} now gets the numbers in {tables[0]} as values, and no longer also as text"
         raise CheckpointError(f"{problem}; adapt it if it expects strings, and set resume=edited")
+    if not (has_checkpoint(run.path) or has_iterations(run.path)):
+        return
     for named, state in run.compare_inputs(values, upcoming):
         is_frozen = named.kind in ("model", "base") and (named.option != "model.path" or reads_model_again(values))
         if state == "upcoming" and (is_frozen or named.kind == "data"):

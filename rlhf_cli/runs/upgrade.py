@@ -18,7 +18,7 @@ from typing import Any
 from rlhf_cli.common.files import digest_file, digest_tree, read_object
 from rlhf_cli.common.presence import is_file
 from rlhf_cli.data.read.sources import open_source
-from rlhf_cli.errors import DataError
+from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.edits import option_in
 from rlhf_cli.runs.input_files import (
@@ -33,8 +33,9 @@ from rlhf_cli.runs.input_files import (
 from rlhf_cli.runs.inputs import State, StoredInput
 from rlhf_cli.store.layout import DATA_RECORD
 from rlhf_cli.store.locate import find_input
-from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.manifest import read_manifest, update_manifest, utc_now
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.upgrade import OWN_TEMPLATE, has_shared_template
 
 
 def stored_inputs(run_dir: Path, manifest: Manifest, read_config: Callable[[], Any]) -> dict[str, StoredInput]:
@@ -57,6 +58,16 @@ def with_all_code(run_dir: Path, manifest: Manifest, now: Mapping[str, RecordedI
             is_edited = IMPORTED not in option and stored and digest_file(named.place) not in stored
             records[option] = RecordedInput(named, {name: {"digest": stored[0]}} if is_edited else files)
     return records
+
+
+def accept_teacher_template(run_dir: Path, resume: str) -> None:
+    """Record a teacher's own template as changed data if it is new. Raises CheckpointError without resume=edited."""
+    manifest = read_manifest(run_dir)
+    if not has_shared_template(manifest):
+        return
+    if resume != "edited":
+        raise CheckpointError(f"in {run_dir}, {OWN_TEMPLATE}, not the student's; set resume=edited to continue so")
+    update_manifest(run_dir, data_changes=[*manifest["data_changes"], {"time": utc_now(), "changes": [OWN_TEMPLATE]}])
 
 
 @dataclass(frozen=True)

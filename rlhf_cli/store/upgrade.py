@@ -215,6 +215,15 @@ def retyped_tables(manifest: Mapping[str, Any], config: Mapping[str, Any]) -> li
     return [source["path"] for source in _entries(manifest["data"]) if source.get("cell_types")]
 
 
+OWN_TEMPLATE = "the teacher now reads the prompts in its own chat template"
+
+
+def has_shared_template(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a run's teacher has so far read the student's chat template, as it did before 0.11.0."""
+    has_switched = any(OWN_TEMPLATE in entry["changes"] for entry in manifest["data_changes"])
+    return _numbers(manifest.get("started_by")) < [0, 11] and not has_switched
+
+
 def resumed_manifest(manifest: Mapping[str, Any], config: Mapping[str, Any]) -> Values:
     """Return the manifest that a resume stores."""
     changes = [f"{path}: each cell is now either text or a value" for path in retyped_tables(manifest, config)]

@@ -22,7 +22,7 @@ from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.distill import plan
-from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.training.plan.rl.models import find_models
 from rlhf_cli.training.run.data.inputs import pretrained_tokenizer_bundle
 from tests.support.dense_divergence import dense_divergence
@@ -253,6 +253,21 @@ def test_the_teacher_reads_its_own_template(run, dry_run, root, tmp_path):
     assert steps_of(tmp_path / "run")[0] == pytest.approx(expected, rel=1e-4)
     with pytest.raises(ModelError, match=r"data\.strict_template=false"):
         dry_run(f"distill.teacher={teacher}", "distill.responses=data")
+
+
+def test_a_teacher_that_has_read_the_students_template_changes_only_on_request(run, tmp_path):
+    teacher = write_family(tmp_path / "teacher", "llama")
+    template = teacher / "chat_template.jinja"
+    template.write_text("{{ 'hear me:' }}" + template.read_text())
+    settings = (f"distill.teacher={teacher}", "train.save_every=1")
+    run(*settings)
+    assert read_manifest(tmp_path / "run")["data_changes"] == []
+    update_manifest(tmp_path / "run", started_by="0.10.0")
+    assert "resume=edited" in run(*settings, "distill.num_iterations=3", refused=True)[1]
+    assert "not comparable" in " ".join(run(*settings, "distill.num_iterations=3", "resume=edited")[1].split())
+    run(*settings, "distill.num_iterations=4")
+    assert len(steps_of(tmp_path / "run")) == 4
+    assert len(read_manifest(tmp_path / "run")["data_changes"]) == 1
 
 
 def test_a_teacher_with_another_vocabulary_is_rejected(run, root, tmp_path):

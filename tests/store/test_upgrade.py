@@ -129,6 +129,16 @@ def test_cells_that_were_both_text_and_values_are_changed_data(release, name, ce
     assert step_of(stage, *words) is Step.RESUME
 
 
+def test_an_unfinished_score_run_stops_before_its_code_gets_other_cells(tmp_path):
+    unpack("0.10.0", tmp_path)
+    run_dir = Path("runs/score_half")
+    words = [*read_json("0.10.0", "commands.json")["score"], f"run_dir={run_dir}"]
+    assert step_of(*words) is Step.RESUME
+    update_manifest(run_dir, data=[read_manifest(run_dir)["data"][0] | {"cell_types": {"target": "numbers"}}])
+    assert step_of(*words) is Step.REFUSE
+    assert step_of(*words, "resume=edited") is Step.RESUME
+
+
 @pytest.mark.parametrize(("stored", "expected"), [({}, [("length_drop", 2)]), ({"alarms": []}, [])])
 def test_alarms_that_only_the_metrics_have_are_notices(stored, expected, tmp_path):
     write_json(tmp_path / "manifest.json", {"schema_version": 2, "stage": "ppo", "status": "complete"} | stored)

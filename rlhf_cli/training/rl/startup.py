@@ -23,6 +23,7 @@ from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.reward.where import prompt_text
+from rlhf_cli.runs.upgrade import accept_teacher_template
 from rlhf_cli.training.plan.rl.dry_run import longest_context, plan_memory
 from rlhf_cli.training.plan.rl.facts import data_facts
 from rlhf_cli.training.plan.rl.memory import largest_pass
@@ -97,6 +98,8 @@ def _load_models(
     from_main(lambda: check_reward_rows(config, prompts, is_resumed))
     from_main(lambda: check_reward_models(config, prompts, longest_context(config, prompts), is_resumed))
     teacher_prompts = open_teacher_prompts(config, bundle, prompts)
+    if teacher_prompts:
+        from_main(lambda: accept_teacher_template(run.run_dir, config.resume))
     run.announce("loading the models")
     check_functions(config.reward)
     models = Models(run, bundle, checkpoint, teacher_prompts)
