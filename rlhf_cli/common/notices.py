@@ -347,7 +347,7 @@ def has_collapsed(manifest: Mapping[str, Any]) -> bool:
     selection = manifest.get("selection")
     if isinstance(selection, dict) and "collapsed" in selection:
         return bool(selection["collapsed"])
-    alarms = (DIVERGED, *COLLAPSE, "distinct_2_drop") if manifest.get("status") == "complete" else (DIVERGED,)
+    alarms = (DIVERGED, *COLLAPSE) if manifest.get("status") == "complete" else (DIVERGED,)
     return any(notice.name in alarms for notice in stored_notices(manifest))
 
 

@@ -16,6 +16,7 @@ from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint, is_run
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.upgrade import upgrade_manifest
 
 SWEEP_TABLE = "sweep.jsonl"
 SWEEP_NAMES = ".sweep_names.json"
@@ -60,7 +61,10 @@ def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
         if not is_sweep or is_run(folder):
             found.append(policy)
             continue
-        manifests = {str(Path(policy, name)): read_object(folder / name / MANIFEST) for name in _run_names(folder)}
+        manifests = {
+            str(Path(policy, name)): upgrade_manifest(read_object(folder / name / MANIFEST), folder / name)
+            for name in _run_names(folder)
+        }
         finished = [path for path, manifest in manifests.items() if manifest.get("status") == "complete"]
         if not finished:
             raise ConfigError(Problem("evaluate.policies", f"the sweep {policy} has no finished run; resume it first"))

@@ -68,6 +68,7 @@ MAPPINGS = ("commits", "lengths", "derived", "extended_from", "input_runs", "met
 LISTS = ("parents", "data", "data_changes", "code_changes", "rate_changes", "alarms")
 RENAMED_NOTICES = {
     "eval_leakage": "inherited_leakage",
+    "distinct_2_drop": "overlap_rise",
     # The run stays complete, like one that was accepted.
     **dict.fromkeys(("initial_policy", "untrained_input", "worse_than_start", "engine"), "failed_result"),
     "idle_adapter": "failed_result",
@@ -79,14 +80,14 @@ def upgrade_manifest(stored: Mapping[str, Any], run_dir: Path) -> Values:
     manifest = dict(stored)
     manifest |= {key: {} for key in MAPPINGS if manifest.get(key) is None}
     manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
+    if not is_current(manifest, 3) and manifest.get("stage") in ("ppo", "raft") and "alarms" not in stored:
+        manifest["alarms"] = _logged_alarms(run_dir)
     for notice in _entries(manifest["alarms"]):
         notice["name"] = RENAMED_NOTICES.get(str(notice.get("name")), notice.get("name"))
     if is_current(manifest, 3):
         return manifest
     if manifest.get("stage") == "generate" and "measured_on" in manifest["derived"]:
         manifest["derived"] = _with_policy_limit(manifest["derived"])
-    if manifest.get("stage") in ("ppo", "raft") and "alarms" not in stored:
-        manifest["alarms"] = _logged_alarms(run_dir)
     if notices := _unnoticed_leaks(manifest):
         manifest["alarms"] = _entries(manifest["alarms"]) + notices
     if not manifest.get("started_by"):

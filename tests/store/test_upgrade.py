@@ -25,6 +25,7 @@ from rlhf_cli.runs.plan import Step
 from rlhf_cli.runs.stored_run import StoredRun
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.policies import with_sweep_runs
 from rlhf_cli.store.run_files import read_choices
 from rlhf_cli.store.upgrade import MANIFEST_VERSION, RENAMED_METRICS, upgrade_loop_state
 from rlhf_cli.training.run.data.record import read_record
@@ -145,6 +146,16 @@ def test_alarms_that_only_the_metrics_have_are_notices(stored, expected, tmp_pat
     lines = [{"step": step, "alarm/length_drop": float(step >= 2), "alarm/truncated": 0.0} for step in (1, 2, 3)]
     write_rows(tmp_path / "metrics.jsonl", lines)
     assert [(notice["name"], notice["step"]) for notice in read_manifest(tmp_path)["alarms"]] == expected
+
+
+@pytest.mark.parametrize("stored", [{}, {"alarms": [{"name": "distinct_2_drop", "step": 1, "message": "alike"}]}])
+def test_a_sweep_tells_the_collapse_that_a_removed_alarm_has_found(stored, tmp_path):
+    (tmp_path / "a").mkdir()
+    write_json(tmp_path / "a/manifest.json", {"schema_version": 2, "stage": "ppo", "status": "complete"} | stored)
+    write_rows(tmp_path / "a/metrics.jsonl", [{"step": 1, "alarm/distinct_2_drop": 1.0}])
+    write_rows(tmp_path / "sweep.jsonl", [{"run_dir": "a"}])
+    _, (note,) = with_sweep_runs(["start", str(tmp_path)])
+    assert "has collapsed" in note
 
 
 def test_a_resume_gives_a_run_without_data_json_the_record_of_both_datasets(tmp_path):
