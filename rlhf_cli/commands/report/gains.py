@@ -202,7 +202,7 @@ def is_undecided(evaluation: Row, policy: str, source: str | None) -> bool:
 def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Iterator[Track]:
     """A track for each source and each later policy of `rlhf evaluate`, with that one step."""
     evaluation = json.loads((run.path / "evaluation.json").read_bytes())
-    if "origins" not in evaluation or not run.sources:  # the steps of its policies are unknown
+    if not run.sources:
         return
     baseline, *policies = evaluation["policies"]
     prompts = list(run.responses.offsets[baseline])
@@ -221,7 +221,7 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
                 continue
             track = Track(policy, source, conditions)
             step = 1  # of a model from elsewhere, which is a single point
-            if origin := evaluation["origins"].get(policy):
+            if origin := evaluation.get("origins", {}).get(policy):
                 step = int(origin["step"])
                 path = find_parent(run.path, run.manifest, origin).resolve()
                 trained = find_run(path)

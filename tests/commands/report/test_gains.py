@@ -90,6 +90,14 @@ def test_a_gain_that_the_evaluation_withholds_is_not_drawn(tmp_path):
     assert [points[:, 0].max() > 1.5 and len(points) for points in curves.values()] == [2]  # the start and step 20
 
 
+def test_a_policy_without_a_stored_origin_is_a_single_point(tmp_path):
+    path = evaluated(trained(tmp_path, "ppo"), {10: (9, [1, 2, 6])}) / "evaluation.json"
+    write_json(path, {key: value for key, value in json.loads(path.read_text()).items() if key != "origins"})
+    (curves,), _ = drawn(tmp_path)
+    (points,) = curves.values()
+    assert points[-1] == pytest.approx([3, 3, math.sqrt(7 / 3)])
+
+
 def test_a_sweep_has_its_curves_without_an_evaluation(tmp_path):
     reward = {"sources": [SOURCES[1] | {"weight": 1}]}
     lines = [{"step": step, "eval_kl": kl, "eval_reward": 1.0} for step, kl in ((0, 0), (5, 4))]
