@@ -262,7 +262,7 @@ def _reusable_record(
         record = json.loads((run_dir / EXPORT_RECORD).read_text(encoding="utf-8"))
         is_current = record["sources"] == sources and record["weights"] == _weight_digests(output, record["files"])
         is_checked = record["checks"] and record["max_kl"] == settings.max_kl
-        has_same_mode = (record.get("projector_mode") or "never") == (projector_mode or "never")
+        has_same_mode = record.get("projector_mode") == projector_mode
         if is_current and has_same_mode and (is_checked or not will_be_checked(settings)):
             return record
     return None

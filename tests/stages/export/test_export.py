@@ -28,7 +28,6 @@ from rlhf_cli.stages.export.gguf_header import set_scalars
 from rlhf_cli.stages.export.source import open_source
 from rlhf_cli.stages.export.verify import bucketed_kl
 from rlhf_cli.store.artifacts import find
-from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.training.merge import parent_entry
 from tests.support.export_cases import TURNS, Hub, LlamaCpp, gguf_header, json_server, projector_header, write_policy
@@ -429,16 +428,6 @@ def test_an_old_layout_run_on_text_reads_images_only_in_transformers(tmp_path, l
     run(tmp_path / "out", sft, llama, quantization="f16", verify="never", modelfile=False)
     assert names(tmp_path / "out/gguf") == ["README.md", "sft-F16.gguf"]
     assert ModelCard.load(tmp_path / "out/gguf/README.md").data.pipeline_tag != "image-text-to-text"
-
-
-def test_an_export_from_before_projectors_is_reused(tmp_path, seeing, llama):
-    out = tmp_path / "out"
-    run(out, seeing, llama, verify="never", projector="never")
-    record = json.loads((out / EXPORT_RECORD).read_text())
-    del record["projector_mode"], record["projector"]
-    (out / EXPORT_RECORD).write_text(json.dumps(record))
-    run(out, seeing, llama, verify="never", projector="never")
-    assert not (out / "gguf.old1").exists()
 
 
 def test_a_repository_holds_the_gguf_files_of_one_model(tmp_path, trained, llama, hub):
