@@ -294,7 +294,7 @@ def _version(path: Path) -> tuple[object, ...] | None:
 
 
 def _prompt_key(response: StoredResponse, prompt: Sequence[Turn]) -> str:
-    """The prompt's row, or a digest of its content in the files of releases that did not store the row."""
+    """The prompt's row, or else a digest of its content, as for the samples of a supervised stage."""
     if response.prompt_row is not None:
         return str(response.prompt_row)
     return "text-" + blake2b(json.dumps(prompt).encode(), digest_size=6).hexdigest()

@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.options.schema.options import AUTO, MEASURED, Unset
 
-# Released spellings of `auto`.
+# The options whose help gives another spelling of `auto`.
 SYNONYMS = {"ppo.critic_lr": None}
 
 
