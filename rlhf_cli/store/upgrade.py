@@ -324,6 +324,16 @@ def _with_tiers(evaluation: Mapping[str, Any]) -> Values:
     return {"iteration": evaluation["iteration"], "values": values, "tiers": tiers, "scale": [0.0, 1.0]}
 
 
+# --- adapter_model.safetensors
+
+
+def upgrade_adapter[T](tensors: Mapping[str, T]) -> dict[str, T]:
+    """Drop the second names that 0.3.0 gave the tensors of Llama 4's language model, which fit no class."""
+    nested = "base_model.model.language_model."
+    misnamed = {name.replace(nested, "base_model.model.model.", 1) for name in tensors if name.startswith(nested)}
+    return {name: tensor for name, tensor in tensors.items() if name not in misnamed}
+
+
 # --- findings.json
 
 

@@ -31,6 +31,7 @@ from rlhf_cli.models.load import grow_embeddings
 from rlhf_cli.models.lora.plan import module_targets
 from rlhf_cli.store.artifacts import check_repeatable
 from rlhf_cli.store.stored_heads import SCORE, StoredHead
+from rlhf_cli.store.upgrade import upgrade_adapter
 
 PREFIX = "base_model.model."  # PeftModel.base_model is the tuner, whose .model is the transformers model
 WEIGHTS = "adapter_model.safetensors"
@@ -129,10 +130,9 @@ def without_duplicates[T](base: PreTrainedModel, tensors: Mapping[str, T]) -> di
         text_only = NESTED_DECODER.sub(PREFIX + TEXT_DECODER, name)
         if name.startswith(NESTED_LM):
             text_only = PREFIX + name.removeprefix(NESTED_LM)
-            unwanted.add(PREFIX + TEXT_DECODER + name.removeprefix(NESTED_LM))  # a stored name that fits no class
         if text_only != name and text_only in tensors:
             unwanted.add(text_only if is_wrapper(base) else name)
-    return {name: tensor for name, tensor in tensors.items() if name not in unwanted}
+    return {name: tensor for name, tensor in upgrade_adapter(tensors).items() if name not in unwanted}
 
 
 def fit_to_wrapper(base: PreTrainedModel, settings: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
