@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from rlhf_cli.ops import onednn
 from rlhf_cli.ops.fused_softmax import RowWeights, logit_gradient, softmax_statistics
 
 MIB = 1 << 20
@@ -396,8 +395,6 @@ def chunk_logits(
     if kernels.wide_products:
         logits = torch.mm(hidden, weight.T, out_dtype=torch.float32)
         logits = logits if bias is None else logits.add_(bias)
-    elif onednn.is_faster(weight.device, weight.dtype, *weight.shape) and not torch.is_grad_enabled():
-        logits = onednn.product(hidden, weight, bias)
     else:
         logits = hidden @ weight.T if bias is None else torch.addmm(bias, hidden, weight.T)
     if replaced is not None:

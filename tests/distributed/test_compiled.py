@@ -20,7 +20,7 @@ from rlhf_cli.models.compiled import probe
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora import add_lora, merged_copies
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.ops import compiler, fused, low_rank, onednn
+from rlhf_cli.ops import compiler, fused, low_rank
 from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.rollout.builtin.decoder import open_decoder
 from rlhf_cli.rollout.builtin.graphs import Graphs
@@ -211,27 +211,6 @@ def test_a_merged_adapter_is_not_added_again():
         compile_alone(model)
         with merged_copies(model):
             torch.testing.assert_close(model(batch()["input_ids"]).logits, expected)
-
-
-@pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch has no oneDNN")
-@pytest.mark.parametrize("has_adapter", [False, True])
-def test_products_through_onednn_keep_the_gradients(has_adapter, monkeypatch):
-    monkeypatch.setattr(onednn, "_amd_vectors", lambda: "AVX512")
-    monkeypatch.setattr(onednn, "MIN_WIDTH", 16)
-    model = family_model("qwen2")  # some of its layers have a bias
-    model.set_attn_implementation("eager")  # for a single token, SDPA's gradient of the queries is rounding noise
-    if has_adapter:
-        model = noisy(add_lora(model, LoraConfig(enabled=True, r=2)))
-    enable_loss(model.train())
-    shapes = ((2, 9), (1, 1))
-    expected = [loss_and_gradients(model, shape) for shape in shapes]
-    with counting_kernels():
-        assert "linear layers" in compile_alone(model)
-        with mock.patch.object(onednn, "product", wraps=onednn.product) as product, torch.no_grad():
-            model(**batch())
-        assert product.call_count == 2 * 7 + 1, "the layers of two blocks, and the head"
-        for shape, of_shape in zip(shapes, expected, strict=True):
-            assert_close(loss_and_gradients(model, shape), of_shape)
 
 
 def test_a_copy_uses_its_own_weights_and_other_models_are_unaffected():

@@ -13,7 +13,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import PreTrainedModel
 
 from rlhf_cli.distributed.ranks import Ranks
-from rlhf_cli.models.heads import lm_head
 from rlhf_cli.models.heads.lm_head import IGNORED, enable_loss
 from rlhf_cli.models.load import new_model
 from rlhf_cli.models.lora.adapter import add_lora, plain_model
@@ -236,11 +235,9 @@ def test_under_zero_3(ranks: Ranks, name: str) -> None:
 
 @pytest.mark.parametrize("kind", ["llama", "phi"])
 @torch.no_grad()
-def test_a_decode_step_gives_the_models_own_logits(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last block of the vocabulary is shorter than the others. Phi's head has a bias."""
-    monkeypatch.setattr(lm_head, "CPU_HEAD_BLOCK", 7)
+def test_a_decode_step_gives_the_models_own_logits(kind: str) -> None:
+    """Phi's head has a bias."""
     model = make(kind, tie=False)
-    assert model.config.vocab_size % 7
     tokens = torch.tensor([[3], [5]])
     expected = model(input_ids=tokens).logits
     enable_loss(model)

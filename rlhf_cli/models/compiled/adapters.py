@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from rlhf_cli.models import architecture
 from rlhf_cli.models.compiled.replacements import SAMPLE_WIDTH, Check, Input, Replacement
 from rlhf_cli.models.lora.adapter import ADAPTER_NAME
-from rlhf_cli.ops import low_rank, onednn
+from rlhf_cli.ops import low_rank
 
 SAMPLE_RANK = 8
 SAMPLE_SCALE = 1.5
@@ -37,7 +37,6 @@ def _is_plain(layer: Any) -> bool:
         isinstance(layer.lora_dropout[ADAPTER_NAME], nn.Identity)
         and not any(parameter.requires_grad for parameter in layer.base_layer.parameters())
         and all(parameter.dtype == weight.dtype and not hasattr(parameter, "ds_id") for parameter in layer.parameters())
-        and not onednn.trains_faster(weight.device, weight.dtype, layer.in_features, layer.out_features)
     )
 
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from rlhf_cli.ops import fused, onednn
+from rlhf_cli.ops import fused
 
 ROPE = "apply_rotary_pos_emb"  # the global function that the attention modules of transformers call
 
@@ -72,10 +72,6 @@ def mlp_forward(names: Projections, activation: fused.Activation) -> Method:
         return getattr(self, names.down)(product)
 
     return forward
-
-
-def linear_forward(self: nn.Linear, input: Tensor) -> Tensor:
-    return onednn.linear(input, self.weight, self.bias)
 
 
 def experts_gate(activation: fused.Activation) -> Method:

@@ -23,7 +23,7 @@ from rlhf_cli.models import architecture
 from rlhf_cli.models.compiled.adapters import adapter_replacements
 from rlhf_cli.models.compiled.forwards import Method, suspendable
 from rlhf_cli.models.compiled.head import has_wide_products, head_checks, sampling_check
-from rlhf_cli.models.compiled.replacements import Check, Replacement, as_list, find_replacements, linear_replacements
+from rlhf_cli.models.compiled.replacements import Check, Replacement, as_list, find_replacements
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.node.compilers import missing_build_tools
@@ -66,7 +66,7 @@ def compile_model(
         twin: The model's modules without ZeRO-3's hooks, whose layers get the same kernels.
     """
     replacements = find_replacements(model, partial(_run_once, model, call, device))
-    replacements += linear_replacements(model, device) + adapter_replacements(model)
+    replacements += adapter_replacements(model)
     checks = [(replacement.part, check) for replacement in replacements for check in replacement.checks]
     kernels = HeadKernels(compiled=True)
     checks += _head_checks(model, kernels, device)

@@ -22,7 +22,7 @@ from rlhf_cli.models.compiled.forwards import ROPE, Method, Projections
 from rlhf_cli.models.dense_mlps import UNTILED
 from rlhf_cli.models.internals.of_torch import copy_without_hooks
 from rlhf_cli.models.internals.of_transformers import GATE_METHOD
-from rlhf_cli.ops import fused, onednn
+from rlhf_cli.ops import fused
 
 PROJECTIONS = (
     Projections("gate_proj", "up_proj", "down_proj"),
@@ -101,21 +101,6 @@ def find_replacements(model: nn.Module, run_model: Callable[[], Any]) -> list[Re
         ]
         replacements += [_rope_replacement(module, calls) for module, calls in rope_calls.items()]
     return [replacement for replacement in replacements if replacement is not None]
-
-
-def linear_replacements(model: nn.Module, device: torch.device) -> list[Replacement]:
-    """The plain linear layers whose products are faster through oneDNN."""
-    replacements = []
-    for layer in architecture.text_modules(model).values():
-        if type(layer) is not nn.Linear or "forward" in vars(layer):
-            continue
-        shape = (layer.out_features, layer.in_features)
-        if onednn.trains_faster(device, layer.weight.dtype, *shape):
-            shapes = ((1, None, shape[1]), shape, *([] if layer.bias is None else [shape[:1]]))
-            inputs = tuple(Input(size, torch.float32) for size in shapes)
-            check = Check((onednn.linear, inputs), inputs, nn.functional.linear, onednn.linear)
-            replacements.append(Replacement("linear layers", layer, "forward", forwards.linear_forward, [check]))
-    return replacements
 
 
 def as_list(output: Tensor | Sequence[Tensor]) -> list[Tensor]:

@@ -43,7 +43,6 @@ from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.token_rows import head_logits, rows_of
 from rlhf_cli.models.vision.inputs import taking_images, vision_of
-from rlhf_cli.ops import onednn
 from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (
     IDENTITY,
@@ -57,8 +56,6 @@ from rlhf_cli.ops.logprobs import (
 )
 from rlhf_cli.ops.masks import kept_indices
 
-# Rows of the head's weight in one product. MKL on an AMD EPYC took a fifth less time than with all 49,152 at once.
-CPU_HEAD_BLOCK = 2048
 KERNELS = "loss_kernels"  # the attribute of a head that has its HeadKernels
 
 log = logging.getLogger(__name__)
@@ -219,7 +216,7 @@ def _linear_forward(
         found = linear_divergence(hidden, self.weight, self.bias, teacher, transform=transform, replaced=rows_of(self))
         return tuple(found)
     if targets is None:
-        return _logits(self, hidden)
+        return head_logits(self, hidden)
     compute = (
         functools.partial(linear_logprobs, entropy_gradient=entropy_gradient) if logprobs else linear_cross_entropy
     )
@@ -227,17 +224,6 @@ def _linear_forward(
     return compute(
         hidden, self.weight, self.bias, targets, transform=transform, replaced=rows_of(self), kernels=kernels
     )
-
-
-def _logits(head: nn.Linear, hidden: Tensor) -> Tensor:
-    """As `head_logits`. A decode step on a CPU uses oneDNN or takes the vocabulary in blocks, which is faster."""
-    is_decoding = hidden.shape[-2:-1] == (1,) and not torch.is_grad_enabled()
-    is_plain = head.bias is None and rows_of(head) is None
-    if is_decoding and is_plain and hidden.device.type == "cpu" and hidden.dtype == torch.float32:
-        if onednn.is_faster(hidden.device, hidden.dtype, *head.weight.shape):
-            return onednn.product(hidden, head.weight)
-        return torch.cat([F.linear(hidden, block) for block in head.weight.split(CPU_HEAD_BLOCK)], -1)
-    return head_logits(head, hidden)
 
 
 def _through_module(

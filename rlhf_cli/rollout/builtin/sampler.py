@@ -24,7 +24,6 @@ from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.rollout.builtin.capacity import CPU_ROWS, automatic_capacity, num_columns, within_kernel_limits
-from rlhf_cli.rollout.builtin.cpu_products import fast_decoding_products
 from rlhf_cli.rollout.builtin.decoder import open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
 from rlhf_cli.rollout.builtin.rows import RunningRows
@@ -103,7 +102,7 @@ def open_slots(
     check_untested_model(base)
     vision = vision_of(base)
     suppressed = () if vision is None else vision.reserved
-    with torch.no_grad(), fast_decoding_attention(base), fast_decoding_products(base):
+    with torch.no_grad(), fast_decoding_attention(base):
         capacity = automatic_capacity(base, wanted_rows, requests, has_turns, refill, sampling.top_p)
         max_rows, num_pages = within_kernel_limits(capacity, base.config)
         columns = num_columns(requests)
