@@ -230,10 +230,6 @@ def make_engine(
         in_place.share_master_weights(inner.optimizer)
     if is_in_place:
         in_place.step_in_place(inner)
-    elif _sums_in_place(inner, dtype, ranks):
-        in_place.sum_in_place(inner)
-        is_in_place = True
-    if is_in_place:
         release_freed_memory()  # DeepSpeed's start leaves three times the weights, more than a step ever reuses
     engine = Engine(inner, unhooked, ranks, shares_masters, is_in_place)
     if recomputation is not None:
@@ -256,13 +252,6 @@ def _shard(model: nn.Module, config: dict[str, Any], dtype: torch.dtype, device:
     move_buffers(model, device)
     if not any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
         ds.zero.Init(module=model, config_dict_or_path=config, dtype=dtype)
-
-
-def _sums_in_place(inner: Any, dtype: torch.dtype, ranks: Ranks) -> bool:
-    """Whether bf16 gradients bypass DeepSpeed's buffers, whose page faults take a quarter of a step on a CPU."""
-    is_alone_on_cpu = ranks.world_size == 1 and ranks.device.type == "cpu"
-    is_plain_zero2 = inner.zero_optimization_stage() == 2 and not inner.zero_cpu_offload()
-    return is_alone_on_cpu and dtype == torch.bfloat16 and is_plain_zero2
 
 
 def param_groups(model: nn.Module, weight_decay: float, steps: Mapping[str, int] | None = None) -> list[dict[str, Any]]:

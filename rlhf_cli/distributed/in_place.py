@@ -2,8 +2,7 @@
 
 DeepSpeed treats fp32 like a low precision: AdamW updates a copy of the weights, and a step copies the gradients into a
 bucket, then into this rank's partition, and then into one flat vector. In fp32 the weights can be their own master
-weights, and a single rank can use the gradients where autograd left them. In bf16, a single rank can sum them
-directly into one fp32 vector.
+weights, and a single rank can use the gradients where autograd left them.
 
 `zero` is DeepSpeed's optimizer of these stages throughout; `zero.optimizer` is the AdamW inside it.
 """
@@ -24,7 +23,6 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 # Elements of the widest SIMD vector. On a CPU, fused AdamW rounds differently in what is left over after full vectors.
 VECTOR = 16
 NORM_CHUNK = 1 << 22  # elements
-CACHED = 1 << 20  # elements: a CPU adds bf16 to fp32 through an fp32 copy, which should stay in the cache
 
 
 def adam_state(adam: Any, master: Tensor) -> dict[str, Tensor]:
@@ -65,65 +63,10 @@ def step_in_place(engine: Any) -> None:
     engine.optimizer.step = MethodType(_step, engine.optimizer)
 
 
-def sum_in_place(engine: Any) -> None:
-    """Make the DeepSpeed engine of a single rank, at stage 2 in bf16, sum gradients and step without copies."""
-    engine.enable_backward_allreduce = False
-    zero = engine.optimizer
-    sums = _GradientSums(zero)
-    zero.process_gradients = sums.add
-    zero.finalize_gradient_accumulation_boundary = sums.complete
-    zero.step = sums.step
-
-
-class _GradientSums:
-    """fp32 gradients that stay allocated: between activations they would fragment the heap at every step."""
-
-    def __init__(self, zero: Any):
-        self._zero = zero
-        self._sums: dict[Tensor, Tensor] = {}
-        for parameters in zero.params_in_partition:
-            parts = parameters[0].new_empty(sum(map(torch.numel, parameters)), dtype=torch.float32)
-            self._sums.update(zip(parameters, parts.split([p.numel() for p in parameters]), strict=True))
-        self._started: set[Tensor] = set()
-
-    @torch.no_grad()
-    def add(self, parameter: Tensor, group: int) -> None:
-        """Take over a parameter's gradient when autograd has computed it."""
-        if parameter.grad is None or not getattr(parameter, "ds_grad_is_ready", True):  # an MLP has further tiles
-            return
-        gradient = parameter.grad.flatten()
-        total = self._sums[parameter]
-        if parameter in self._started:
-            for part, of_part in zip(total.split(CACHED), gradient.split(CACHED), strict=True):
-                part.add_(of_part)
-        else:
-            total.copy_(gradient)
-        self._started.add(parameter)
-        parameter.grad = None
-
-    def complete(self) -> None:
-        for parameter in self._sums.keys() - self._started:
-            self._sums[parameter].zero_()
-        self._started.clear()
-
-    @torch.no_grad()
-    def step(self) -> None:
-        zero = self._zero
-        _apply(zero, [[self._sums[parameter] for parameter in group] for group in zero.params_in_partition])
-        masters = zero.single_partition_of_fp32_groups
-        for master, (weights,) in zip(masters, zero.parallel_partitioned_bit16_groups, strict=True):
-            weights.data.copy_(master)
-
-
 @torch.no_grad()
 def _step(zero: Any) -> None:
-    """Apply each parameter's `grad`. The engine then clears the gradients."""
-    groups = zero.params_in_partition
-    _apply(zero, [[torch.zeros_like(p) if p.grad is None else p.grad for p in group] for group in groups])
-
-
-def _apply(zero: Any, gradients: list[list[Tensor]]) -> None:
-    """Clip the gradients of each group and update the master weights. The engine reads the outcome from `zero`."""
+    """Clip and apply each parameter's `grad`. The engine reads the outcome from `zero`, and clears the gradients."""
+    gradients = [[torch.zeros_like(p) if p.grad is None else p.grad for p in own] for own in zero.params_in_partition]
     zero.averaged_gradients.update(enumerate([_of_same_norm(g) for g in group] for group in gradients))
     norm = zero.scaled_global_norm()
     zero.averaged_gradients.clear()

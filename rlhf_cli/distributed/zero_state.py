@@ -246,10 +246,9 @@ def set_weight(engine: Engine, parameter: Tensor, values: Tensor) -> None:
 
 def step_without_update(engine: Engine) -> None:
     """Take a step that clears the gradients, and leaves the weights and the optimizer state. All ranks call it."""
-    if engine.is_in_place and engine.shares_masters:  # its step needs no memory, and does not go through `adam.step`
+    if engine.is_in_place:  # its step needs no memory, and does not go through `adam.step`
         engine.inner.zero_grad()
         return
-    assert not engine.is_in_place, "only a single CPU rank sums its gradients in place"
     adam = engine.inner.optimizer.optimizer
     scaler = dict(_loss_scaler(engine))
 

@@ -14,7 +14,6 @@ from torch import Tensor
 from rlhf_cli.ops.fused_softmax import RowWeights, logit_gradient, softmax_statistics
 
 MIB = 1 << 20
-CPU_BLOCK_BYTES = 4 * MIB  # of the weight's gradient: a product of this size is still in the cache when it is added
 
 
 class LogitTransform(NamedTuple):
@@ -368,9 +367,7 @@ class HeadGradients:
         elif self.kernels.wide_products:
             torch.addmm(total, grad, hidden, out_dtype=total.dtype, out=total)
         else:
-            size = max(1, CPU_BLOCK_BYTES // total[0].nbytes) if total.device.type == "cpu" else len(total)
-            for part, of_part in zip(total.split(size), grad.split(size), strict=True):
-                part += of_part @ hidden
+            total += grad @ hidden
 
 
 def replaced_rows(ids: Tensor | None, values: Tensor | None) -> ReplacedRows | None:

@@ -21,12 +21,13 @@ from tests.support.dist_cases import make, one_step, optim_config, tiny_llama, w
 pytestmark = pytest.mark.distributed
 
 
-def train(ranks: Ranks, zero: dict[str, Any], offloads: bool, dtype: torch.dtype) -> list[Any]:
+def train(ranks: Ranks, zero: dict[str, Any], offloads: bool) -> list[Any]:
     """Everything that five steps leave. One has a broken gradient, and two parameters never get any."""
     model = tiny_llama()
     model.unused = nn.ParameterList([torch.ones(4, 4), torch.ones(3)])
     deepspeed = DeepspeedConfig(json={"zero_optimization": zero})
-    engine = engines.make_engine(model, engines.param_groups(model, 0.1), optim_config(), deepspeed, dtype, ranks)
+    groups = engines.param_groups(model, 0.1)
+    engine = engines.make_engine(model, groups, optim_config(), deepspeed, torch.float32, ranks)
     average = Ema(engine, 0.5)
     steps = []
     for step in range(5):
@@ -42,16 +43,15 @@ def train(ranks: Ranks, zero: dict[str, Any], offloads: bool, dtype: torch.dtype
 
 
 @mock.patch.object(in_place, "NORM_CHUNK", 100)
-def compare_with_deepspeed(ranks: Ranks, zero: dict[str, Any], dtype: torch.dtype = torch.float32) -> None:
+def compare_with_deepspeed(ranks: Ranks, zero: dict[str, Any]) -> None:
     with (
-        mock.patch.object(engines, "_sums_in_place", return_value=False),
         mock.patch.object(engines, "shares_master_weights", return_value=False),
         mock.patch.object(engines, "steps_in_place", return_value=False),
     ):
-        expected = train(ranks, zero, False, dtype)
+        expected = train(ranks, zero, False)
     assert [skipped for _, skipped, _ in expected[0]] == [False, False, True, False, False]
     for offloads in (False, True):
-        torch.testing.assert_close(train(ranks, zero, offloads, dtype), expected, rtol=0, atol=0)
+        torch.testing.assert_close(train(ranks, zero, offloads), expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(
@@ -60,17 +60,6 @@ def compare_with_deepspeed(ranks: Ranks, zero: dict[str, Any], dtype: torch.dtyp
 )
 def test_results_are_deepspeeds(run_on_ranks: Any, world_size: int, zero: dict[str, Any]) -> None:
     run_on_ranks(world_size, f"{__name__}:compare_with_deepspeed", zero=zero)
-
-
-@mock.patch.object(in_place, "CACHED", 100)
-def compare_in_bf16(ranks: Ranks) -> None:
-    with mock.patch.object(in_place, "sum_in_place", wraps=in_place.sum_in_place) as used:
-        compare_with_deepspeed(ranks, {"stage": 2}, torch.bfloat16)
-    assert used.call_count == 2
-
-
-def test_bf16_results_are_deepspeeds(run_on_ranks: Any) -> None:
-    run_on_ranks(1, f"{__name__}:compare_in_bf16")
 
 
 def live_bytes() -> int:

@@ -60,8 +60,7 @@ def test_results_and_gradients(transform, output):
     assert_same((weights * found[0] + weights.flip(0) * found[1]).sum(), ours, expected, exact, 1e-5)
 
 
-def test_a_cpu_sums_the_bf16_gradient_in_blocks(monkeypatch):
-    monkeypatch.setattr(logprobs, "CPU_BLOCK_BYTES", 5 * 8 * 4)  # five rows
+def test_a_bf16_gradient_is_summed_over_chunks():
     hidden, weight, bias, values = ours = leaves(torch.bfloat16)
     exact = leaves(torch.float64)
     found = linear_cross_entropy(hidden, weight, bias, TARGETS, 3, replaced=ReplacedRows(IDS, values))
