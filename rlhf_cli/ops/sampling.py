@@ -28,8 +28,6 @@ GOLDEN_32 = 0x9E3779B9 - (1 << 32)
 
 # 31 random bits k become (k + 1/2)·2⁻³¹ in (0, 1), times a factor that keeps the largest from rounding to 1 in fp32.
 UNIT = 2.0**-31 * (1 - 2.0**-24)
-# Elements of noise computed at a time on a CPU: three fp32 buffers of them stay in a core's cache.
-CPU_CHUNK = 1 << 16
 MISS_CHANCE = 1e-12  # that top_p takes the likeliest token for want of another candidate
 COMPILED = "samples_compiled"  # a model has this attribute once models/compiled/ has checked the kernels
 
@@ -79,16 +77,9 @@ def draw_tokens(
     if 0 < sampling.top_k < logits.shape[-1]:
         logits = logits.masked_fill(logits < logits.topk(sampling.top_k).values[:, -1:], -torch.inf)
     run: Callable[..., Tensor] = run_compiled if compiled else operator.call
-
-    def draw(own: Tensor, own_keys: Tensor) -> Tensor:
-        if sampling.top_p == 1:
-            return run(_noisy_argmax, own, own_keys, tokens)
-        return _best_in_nucleus(own, run(_noisy, own, own_keys, tokens), sampling.top_p, run)
-
-    if compiled or logits.device.type != "cpu":
-        return draw(logits, keys)
-    rows = max(1, CPU_CHUNK // logits.shape[1])
-    return torch.cat([draw(*chunk) for chunk in zip(logits.split(rows), keys.split(rows), strict=True)])
+    if sampling.top_p == 1:
+        return run(_noisy_argmax, logits, keys, tokens)
+    return _best_in_nucleus(logits, run(_noisy, logits, keys, tokens), sampling.top_p, run)
 
 
 def log_partition(logits: Tensor, temperature: float, compiled: bool = False) -> Tensor:
