@@ -25,7 +25,6 @@ from tests.support.notices import record_notices
 
 CPU = torch.device("cpu")
 ROWS = [(9, 1, 14), (17, 7)]  # the lengths of their documents; the windows of the families have 6 tokens
-needs_varlen = pytest.mark.skipif(varlen._torch_function() is None, reason="this torch has no complete varlen_attn")
 
 
 @pytest.fixture(autouse=True)
@@ -84,7 +83,6 @@ def assert_equal(found, expected):
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=1e-5)
 
 
-@needs_varlen
 @pytest.mark.parametrize("name", [name for name in FAMILIES if name not in NOT_PACKED])
 @pytest.mark.exhaustive_cases(
     "qwen2",
@@ -114,7 +112,6 @@ def test_packed_rows_have_the_loss_and_gradients_of_separate_ones(name):
     assert_equal(together(model, ROWS), expected)  # one call for each document
 
 
-@needs_varlen
 def test_unpacked_rows_use_the_kernel_from_the_length_of_the_window():
     with varlen_on_cpu() as calls:
         model, _ = prepared("mistral", is_packed=False)
@@ -144,7 +141,6 @@ def test_the_option_and_a_model_without_windows_keep_the_plain_path():
         assert varlen.varlen_kernel(Heads(CPU, torch.float32, 4, 2, 8, 8), None, None) is None
 
 
-@needs_varlen
 @pytest.mark.parametrize("name", ["llama", "gemma3_text"])
 def test_shared_prompts_take_one_call_per_layer(name):
     groups = [(9, (3, 8)), (0, (2, 4)), (2, (7,))]
@@ -170,7 +166,6 @@ def test_the_gradients_of_a_shared_prompt_are_summed_in_fp32():
     assert states.grad.item() == 512  # sums in bf16 stop growing at 256
 
 
-@needs_varlen
 @pytest.mark.parametrize(("rows", "varlen_tokens"), [(ROWS, [10, 7]), ([(15,), (15,)], []), ([(3, 12), (15,)], [3])])
 def test_long_documents_get_calls_of_their_own(rows, varlen_tokens, monkeypatch):
     monkeypatch.setattr(long_rows, "has_cudnn", lambda device: True)
@@ -216,7 +211,6 @@ FAULTS = {
 }
 
 
-@needs_varlen
 @pytest.mark.parametrize("fault", [None, *FAULTS])
 def test_the_check_tells_faults_from_rounding_in_bf16(fault, notice_handler):
     with varlen_on_cpu(**FAULTS.get(fault, {})):
@@ -224,7 +218,6 @@ def test_the_check_tells_faults_from_rounding_in_bf16(fault, notice_handler):
         assert (kernel is None) == bool(notice_handler.notices) == (fault is not None)
 
 
-@needs_varlen
 def test_a_run_with_a_wrong_kernel_warns_and_computes_the_right_result():
     with varlen_on_cpu(**FAULTS["longer window"]) as calls:
         model, said = prepared("mistral")
@@ -241,7 +234,6 @@ def test_a_layout_that_merges_documents_fails_the_probe_of_the_model():
     assert len(said) == 1
 
 
-@needs_varlen
 def test_a_check_inside_a_checkpointed_block_leaves_no_trace():
     def block(states):
         attend = varlen.varlen_kernel(Heads.of(states, states, states), None, None)

@@ -8,10 +8,10 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 from torch import nn
+from torch.nn.attention import varlen  # noqa: F401 (registers the operations)
 from transformers.core_model_loading import revert_weight_conversion
 
 from rlhf_cli.models.internals import of_peft, of_torch, of_transformers
-from rlhf_cli.models.layout import varlen
 from tests.support.families import family_config, family_model
 from tests.support.tiny_models import tiny_config, tiny_model
 
@@ -161,8 +161,6 @@ def test_amx_is_found_only_where_linux_lists_it():
 
 def test_the_varlen_operations_take_our_arguments():
     """On tensors without values, since they need a GPU. There, a failure would only select a slower kernel."""
-    if varlen._torch_function() is None:
-        pytest.skip("this torch has no complete varlen_attn")
     query = torch.empty(6, 4, 8, dtype=torch.bfloat16, device="meta")
     key = value = torch.empty_like(query[:, :2])
     starts = torch.empty(3, dtype=torch.int32, device="meta")

@@ -1,7 +1,7 @@
 """Causal attention over many sequences in one call, by torch's `varlen_attn` (flash attention).
 
-Attention takes one call per layer on an Ampere or later GPU in bf16 or fp16, if torch's `varlen_attn` supports windows
-and grouped heads, as in 2.13. On Hopper and later, sequences of 16,384 tokens or more use cuDNN.
+Attention takes one call per layer on an Ampere or later GPU in bf16 or fp16. On Hopper and later, sequences of
+16,384 tokens or more use cuDNN.
 
 Otherwise, there is one SDPA call per document, whose memory is still linear. That is the case on a CPU, in fp32, with
 attention dropout or `fast_paths=false`, and if keys and values differ in width, as in DeepSeek. With
@@ -13,15 +13,14 @@ width. The queries of a sequence belong to its last keys.
 
 from __future__ import annotations
 
-import importlib.util
-import inspect
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
+from torch.nn.attention.varlen import varlen_attn
 
 from rlhf_cli.models.layout import kernel_checks
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
@@ -54,7 +53,7 @@ AttendVarlen = Callable[[Tensor, Tensor, Tensor, Spans], Tensor]
 
 
 def varlen_kernel(heads: Heads, window: int | None, scale: float | None) -> AttendVarlen | None:
-    """The kernel, if this torch and device have one that has passed its check."""
+    """The kernel, if this device has one that has passed its check."""
     if not (applies_to(heads) and _is_correct(heads, window is not None)):
         return None
     return partial(_attend, window=window, scale=scale)
@@ -62,7 +61,7 @@ def varlen_kernel(heads: Heads, window: int | None, scale: float | None) -> Atte
 
 def applies_to(heads: Heads) -> bool:
     """Whether this run may use the kernel for these heads, if it passes its check."""
-    return _is_allowed() and heads.suit_flash() and _torch_function() is not None
+    return fast_paths.are_on and fast_kernels.are_allowed and heads.suit_flash()
 
 
 def window_size(window: int | None, spans: Spans) -> tuple[int, int]:
@@ -70,28 +69,12 @@ def window_size(window: int | None, spans: Spans) -> tuple[int, int]:
     return -1 if window is None or window >= spans.max_keys else window - 1, 0
 
 
-def _is_allowed() -> bool:
-    return fast_paths.are_on and fast_kernels.are_allowed
-
-
-@cache
-def _torch_function() -> Callable[..., Any] | None:
-    if importlib.util.find_spec("torch.nn.attention.varlen") is None:
-        return None
-    from torch.nn.attention.varlen import varlen_attn
-
-    is_complete = {"scale", "window_size", "enable_gqa"} <= inspect.signature(varlen_attn).parameters.keys()
-    return varlen_attn if is_complete else None
-
-
 def _attend(query: Tensor, key: Tensor, value: Tensor, spans: Spans, window: int | None, scale: float | None) -> Tensor:
-    function = _torch_function()
-    assert function is not None
     is_grouped = query.shape[1] != key.shape[1]
-    output: Tensor = function(
+    output = varlen_attn(
         query, key, value, *spans, scale=scale, window_size=window_size(window, spans), enable_gqa=is_grouped
     )
-    return output
+    return cast(Tensor, output)
 
 
 @cache

@@ -23,7 +23,7 @@ from rlhf_cli.models.layout.varlen import AttendVarlen, Spans
 
 
 def sink_kernel(heads: Heads, window: int | None, scale: float | None, sinks: Tensor) -> AttendVarlen | None:
-    """The kernel for sinks (H,), if this torch and device have one that has passed its check."""
+    """The kernel for sinks (H,), if this device has one that has passed its check."""
     if not (varlen.applies_to(heads) and _is_correct(heads, window is not None)):
         return None
 
