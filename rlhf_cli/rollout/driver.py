@@ -17,10 +17,12 @@ from rlhf_cli.distributed.board import Board
 from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.distributed.ranks import gather_objects
 from rlhf_cli.options.schema import RolloutConfig
-from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Counts, Demand, Generation
 from rlhf_cli.rollout.jobs import Job, JobFailed, Progress, Workload
+
+# should_stop may ask a file system: once in so many rounds.
+ROUNDS_PER_POLL = 8
 
 
 class Outcome(NamedTuple):
@@ -143,7 +145,7 @@ class Driver:
         return generation.num_rounds > before or not self.board.is_finished
 
     def _may_continue(self) -> bool:
-        if self.is_stopping or (self._num_polls % sampler.ROUNDS_PER_POLL == 0 and self.should_stop()):
+        if self.is_stopping or (self._num_polls % ROUNDS_PER_POLL == 0 and self.should_stop()):
             raise StopRequested
         self._num_polls += 1
         self.board.update(self.generation.num_rounds)

@@ -18,7 +18,6 @@ from rlhf_cli.distributed.process import StopListener
 from rlhf_cli.ops import compiler
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rollout import driver
-from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.runs import manifest
 from rlhf_cli.training.rl.loop import IterationLoop
 from rlhf_cli.training.supervised.loop import Loop
@@ -86,7 +85,7 @@ def start(ranks, stage, run_dir, options, now, place=None, killed_dir=None) -> S
             listeners[0].requested = signal.SIGTERM
 
     with ExitStack() as stack:
-        stack.enter_context(mock.patch.object(sampler, "ROUNDS_PER_POLL", 1))
+        stack.enter_context(mock.patch.object(driver, "ROUNDS_PER_POLL", 1))
         stack.enter_context(mock.patch.object(compiler, "compile_function", lambda function: function))  # for speed
         stack.enter_context(mock.patch.object(manifest, "utc_now", return_value=now))
         stack.enter_context(recomputing_only_above(48))

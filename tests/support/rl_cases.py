@@ -20,7 +20,6 @@ from rlhf_cli.errors import RlhfError
 from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rollout import driver, storage
-from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo.flight import Flight
 from rlhf_cli.stages.raft import algorithm as raft
@@ -180,7 +179,7 @@ def run_cut(
         mock.patch.object(owner, name, cutting),
         # A lagged batch that is already finished would skip the call in which the run is to be cut.
         mock.patch.object(Flight, "needs_engine", return_value=True) if phase == "generate" else nullcontext(),
-        mock.patch.object(sampler, "ROUNDS_PER_POLL", 1),
+        mock.patch.object(driver, "ROUNDS_PER_POLL", 1),
     ):
         try:
             result: Any = run(ranks, stage, run_dir, words)

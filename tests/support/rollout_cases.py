@@ -58,7 +58,7 @@ def requests(num: int) -> list[Request]:
 
 
 def run(model: nn.Module, asked: list[Request], stops: tuple[str, ...] = (), **changes: Any) -> list[Response]:
-    calls = {name: changes.pop(name) for name in ("ended", "should_stop", "wrote") if name in changes}
+    calls = {name: changes.pop(name) for name in ("ended", "wrote") if name in changes}
     settings = RolloutConfig(**{"max_new_tokens": 14, "batch_size": 4} | changes)
     return generate(model, TOKENIZER, asked, settings, stops, SEED, **calls)
 

@@ -15,7 +15,6 @@ import torch
 from torch import nn
 
 from rlhf_cli.data.sample import Response
-from rlhf_cli.distributed.process import StopRequested
 from rlhf_cli.errors import EXIT_FAILED, RlhfError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
@@ -33,9 +32,6 @@ from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import Request, fit_request
 from rlhf_cli.rollout.stops import find_stops, settled_text
 
-# should_stop may ask a file system: once in so many rounds.
-ROUNDS_PER_POLL = 8
-
 
 class OutOfGpuMemory(RlhfError):
     """It is not a RunFailed, which stages may answer with a collective while the other ranks are still generating."""
@@ -51,7 +47,6 @@ def generate(
     stop: Sequence[str],
     seed: int,
     *,
-    should_stop: Callable[[], bool] | None = None,
     wrote: Callable[[int, str], None] | None = None,
 ) -> list[Response]:
     """Responses in the order of requests.
@@ -64,14 +59,12 @@ def generate(
 
     Of several ranks all call it, also those without a request: on GPUs they agree on the free memory.
     wrote is called with the number of a running request and how its text begins: more of it each time, and nothing that
-    an end could still take back. Raises StopRequested, as `wrote` may, and OutOfGpuMemory.
+    an end could still take back. Raises OutOfGpuMemory.
     """
     responses: dict[int, Response] = {}
     with open_slots(model, tokenizer, sampling, stop, seed, Demand(list(requests))) as slots:
         slots.submit(dict(enumerate(requests)))
         while slots.is_busy:
-            if should_stop is not None and slots.num_rounds % ROUNDS_PER_POLL == 0 and should_stop():
-                raise StopRequested
             responses.update(slots.collect())
             if wrote is not None:
                 for number, row in enumerate(slots.rows.rows):
