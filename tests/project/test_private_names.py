@@ -10,7 +10,7 @@ from tests.support import ROOT
 PLACES = ("rlhf_cli/models/internals/", "rlhf_cli/config/hydra_internals.py")
 # What other files and folders may use. A new entry needs a test that fails when the library changes it.
 PERMITTED = {
-    "rlhf_cli/ops/": "_dynamo _linear_pointwise",
+    "rlhf_cli/ops/": "_dynamo",
     "rlhf_cli/distributed/ranks.py": "_get_default_store default_pg_timeout default_pg_nccl_timeout",
     # DeepSpeed
     "rlhf_cli/distributed/": """
