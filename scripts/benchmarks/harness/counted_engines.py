@@ -217,7 +217,6 @@ def stubbed_sampler(free_bytes: int, total_bytes: int) -> Iterator[None]:
             "vision_of": lambda model: None,
             "find_stops": lambda *_: make_stops((b"a", b""), (), frozenset({1})),
             "fast_decoding_attention": nullcontext,
-            "fast_decoding_products": nullcontext,
             "merged_adapters": lambda *_: nullcontext(),
         },
         capacity: {"open_decoder": CountedDecoder, "prefill_bytes": lambda _, __, longest: _prefill_bytes(longest)},
