@@ -54,6 +54,7 @@ def measure_step(model: Any, num_rows: int, length: int) -> tuple[float, int]:
     requests = [Request(prompt, number, RESPONSE_TOKENS) for number, prompt in enumerate(prompts)]
     settings, demand = RolloutConfig(batch_size=num_rows), Demand(requests, version=0)
     with open_slots(model, word_tokenizer(config.vocab_size), settings, (), 0, demand) as slots:
+        slots.rows.steps.table.zero_()  # no token ends a response
         slots.submit(dict(enumerate(requests)))
         with mock.patch.object(slots.rows.rule, "num_tokens", return_value=1):
             seconds = seconds_per_call(slots.collect, model.device) / slots.rows.num_steps
@@ -69,6 +70,7 @@ def main() -> None:
     parser.add_argument("--uncompiled-layers", action="store_true", help="compile only the sampling")
     options = parser.parse_args()
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    torch.manual_seed(0)
     with device:
         model = AutoModelForCausalLM.from_config(Qwen3Config(**SIZES[options.size].shape), dtype=torch.bfloat16).eval()
     (compile_sampling if options.uncompiled_layers else compile_for_inference)(model, device)
