@@ -56,7 +56,7 @@ class StageConfig:
         "auto: resume an unfinished run and leave a finished one as it is, unless options or inputs have changed;"
         " never: fail if run_dir has a run; redo: set a changed run aside and run it again, or restore a matching"
         " one; keep: accept a finished run whose inputs have changed, or that fails with its result; edited: resume"
-        " training with new learning rates, or new reward, loss or tool code",
+        " a run with new learning rates, or new reward, loss or tool code",
         affects_result=False,
     )
     fast_paths: bool = opt(True, FAST_PATHS_HELP, affects_result=False)
