@@ -189,7 +189,7 @@ def test_each_phase_takes_what_the_dry_run_says(recipe, num_blocks, overrides):
 @pytest.mark.slow
 @pytest.mark.distributed
 @pytest.mark.parametrize(("gib", "group"), [(24, "zero2"), (20, "zero3_offload")])
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive_cases("24-*")
 def test_ppo_stays_within_the_gpu_that_it_was_planned_for(gib, group):
     """With two blocks; `python -m tests.support.simulated_plans` runs all of them, in every stage."""
     model = copy.deepcopy(LLAMA3_1_8B)

@@ -13,7 +13,9 @@ from rlhf_cli.distributed.ranks import TRIAL, memory_phase
 from rlhf_cli.models import architecture, router
 from rlhf_cli.training.run.session import Run
 
-NUM_PASSES = 2  # ZeRO-2 holds the summed gradients only from a step's second pass on
+# Of each shape. ZeRO-2 holds the summed gradients from a step's second pass on. ZeRO-3 prefetches and keeps weights
+# from the third: one pass invalidates the trace of the start-up probes, and one records its own.
+NUM_PASSES = 3
 
 
 def try_largest_pass(engines: Sequence[Engine], size: tuple[float, int], run: Run, per_token: bool) -> None:
@@ -36,13 +38,14 @@ def try_largest_pass(engines: Sequence[Engine], size: tuple[float, int], run: Ru
         for engine in engines:
             zero_state.allocate_moments(engine)
         for engine in engines:
-            shapes = [shape] * NUM_PASSES
+            shapes = [shape]
             if engine.recomputation is not None:
                 shapes += [
                     _shape_of(limit.tokens / length, length) for limit in engine.recomputation.planned.limits[:1]
                 ]
             for tried in shapes:
-                engine.backward(0 * _summed_output(engine, tried, per_token))
+                for _ in range(NUM_PASSES):
+                    engine.backward(0 * _summed_output(engine, tried, per_token))
             zero_state.step_without_update(engine)
     if has_gpu:
         torch.cuda.empty_cache()
