@@ -44,10 +44,10 @@ def module(name):
 def prepare(folder):
     """Split sentences of which every two begin alike."""
     starts = itertools.product(["a", "an", "be", "he", "is", "it", "me"], repeat=4)
-    texts = [{"text": f"{' '.join(start)} to be or not {end}"} for start in starts for end in ("so", "now")]
+    texts = [f"{' '.join(start)} to be or not {end}" for start in starts for end in ("so", "now")]
     folder.mkdir(parents=True)
-    for name in ("film", "editorials", "products"):
-        write_rows(folder / f"{name}.jsonl", texts)
+    for name, mark in {"film": "", "editorials": "", "products": "!"}.items():  # the tax needs untrained text
+        write_rows(folder / f"{name}.jsonl", [{"text": text + mark} for text in texts])
     module("prepare").main(folder, folder)
 
 
