@@ -151,7 +151,7 @@ def test_the_trial_changes_nothing(run_on_ranks, tmp_path, stage, world_size, op
     runs = FamilyRuns("llama", tmp_path, run_on_ranks, **dropout)
     options = [*options, "optim.weight_decay=0.1"]
     arguments = {"stage": stage, "run_dir": str(tmp_path / "tried"), "words": runs.words(stage, *options)}
-    assert run_on_ranks(world_size, f"{__name__}:run_with_trial", **arguments)[0] == (4 if stage == "ppo" else 2)
+    assert run_on_ranks(world_size, f"{__name__}:run_with_trial", **arguments)[0] == (6 if stage == "ppo" else 3)
     assert_same(tmp_path / "tried", runs.run("plain", stage, *options, ranks=world_size))
 
 
