@@ -223,6 +223,7 @@ def test_the_quick_check_has_lag_with_vllm(tmp_path):
     ],
 )
 def test_the_arguments_select_the_size_and_the_cases(words, size, names, tmp_path, monkeypatch):
+    monkeypatch.setenv("RLHF_VLLM", str(tmp_path / "no_vllm"))
     monkeypatch.setattr(command, "_measured_device", lambda: CPU._replace(num_bytes=80 * GIB))
     monkeypatch.setattr(command, "visible_gpus", lambda: 8)
     monkeypatch.setattr(inputs, "write_inputs", lambda *_: None)
