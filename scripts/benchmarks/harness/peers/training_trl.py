@@ -94,6 +94,8 @@ def settings(job: dict[str, Any], scratch: str) -> dict[str, Any]:
     }
     if job["stage"] == "sft":
         shared |= {"packing": job["packing"], "padding_free": job["batching"] == "padding-free"}
+    if job["stage"] == "rm":  # Liger's fused loss reads an lm_head, which a classifier lacks
+        shared["liger_kernel_config"] = {"fused_linear_cross_entropy": False}
     if job["batching"] == "padding-free" and has_gpu:
         shared["model_init_kwargs"]["attn_implementation"] = flat_attention.register()
         shared["max_length"] = None  # TRL cannot truncate such rows, and none is too long
