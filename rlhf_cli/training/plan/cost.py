@@ -1,6 +1,7 @@
 """Estimate the time that a memory plan takes, in order to rank the plans that fit and to forecast a chain.
 
-The rates are assumptions for a node of H100s, and no GPU has confirmed them.
+The rates are for a node of H100s. Those of training, decoding and reading the cache agree with runs of an 8B model on
+one H200, allowing for its faster memory. The others are assumptions.
 """
 
 from __future__ import annotations
@@ -85,7 +86,8 @@ def step_seconds(
     """Estimate an optimizer step in which each rank computes `tokens` and `num_trained` parameters are updated."""
     deepspeed = config.deepspeed
     repeated = FORWARD * config.model.recomputed_fraction + TILING * bool(config.model.tiled_mlp)
-    seconds = TOKEN * size.active * tokens * (1 + repeated)
+    skipped = FORWARD * (1 - num_trained / size.total)  # the gradients of frozen weights
+    seconds = TOKEN * size.active * tokens * (1 + repeated - skipped)
     per_pass = BLOCK * size.num_blocks + REDUCE * num_trained
     if deepspeed.zero_stage == 3:  # its hooks take about as long as launching the operations
         per_pass += BLOCK * size.num_blocks + 2 * GATHER * size.total
