@@ -11,8 +11,8 @@ is the recipe's or 2,048. The batch size, the memory plan, the scheduler, the bu
 passes are the program's own. generation.engine=auto counts as the built-in engine, and each GPU has its own vLLM. The
 first iterations stand for the whole run.
 
-Tokens, steps, passes and graphs are counts. Seconds are estimates from the rates in harness/counted_engines.py, which
-no GPU has confirmed; a pass or a generation takes as long as its slowest rank. They include attention, sampling, the
+Tokens, steps, passes and graphs are counts. Seconds are estimates from the rates in harness/counted_engines.py, most
+of them assumed; a pass or a generation takes as long as its slowest rank. They include attention, sampling, the
 host's work, scheduled evaluations and checkpoints, but neither the start and the final files of a run nor rewards that
 need no GPU. Every response of PPO and GRPO is trained on. Decoding is assumed to skip padding.
 """

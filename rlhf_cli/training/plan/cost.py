@@ -1,7 +1,7 @@
 """Estimate the time that a memory plan takes, in order to rank the plans that fit and to forecast a chain.
 
-The rates are for a node of H100s. Those of training, decoding and reading the cache agree with runs of an 8B model on
-one H200, allowing for its faster memory. The others are assumptions.
+The rates are for a node of H100s. TOKEN, DECODE and CACHE_BYTE are within about 15% of runs of an 8B model
+on one H200, allowing for its faster memory. The others are assumptions, and long rows trained faster than they predict.
 """
 
 from __future__ import annotations
